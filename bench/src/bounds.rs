@@ -70,8 +70,8 @@ const MEMORY: &str = "100000 instances";
 const THIRD: f64 = 1.0 / 3.0;
 
 const PICK: &str = "pick";
-const CALL_1: &str = "a call, 1 in flight";
-const CALL_64: &str = "a call, 64 in flight";
+const REQUEST_1: &str = "a call, 1 in flight";
+const REQUEST_64: &str = "a call, 64 in flight";
 
 const BOUNDS: &[Bound] = &[
     bound(REGISTER_64, Above(Times(1.0, "etcd"))),
@@ -161,9 +161,12 @@ const BOUNDS: &[Bound] = &[
         ["failover", failover::FROZEN, failover::RECOVERY],
         Below(Fixed(1.5)),
     ),
-    bound(["pick", pick::MANY, pick::PART_OF_CALL], Below(Fixed(1.0))),
     bound(
-        ["pick", pick::MANY, pick::RULES_PART_OF_CALL],
+        ["pick", pick::MANY, pick::PART_OF_REQUEST],
+        Below(Fixed(1.0)),
+    ),
+    bound(
+        ["pick", pick::MANY, pick::RULES_PART_OF_REQUEST],
         Below(Fixed(2.0)),
     ),
     // The time of a pick must not depend on the number of endpoints. The tolerance is 50 %.
@@ -174,12 +177,12 @@ const BOUNDS: &[Bound] = &[
     // The balancer counts each call for load reports, which a tonic channel does not. With many
     // calls in flight, system calls are shared, so this is a larger part of a call.
     bound(
-        [PICK, CALL_1, pick::BALANCER],
-        Below(TimesRow(1.1, [TRIMTAB, PICK, CALL_1, pick::CHANNEL])),
+        [PICK, REQUEST_1, pick::BALANCER],
+        Below(TimesRow(1.1, [TRIMTAB, PICK, REQUEST_1, pick::CHANNEL])),
     ),
     bound(
-        [PICK, CALL_64, pick::BALANCER],
-        Below(TimesRow(1.25, [TRIMTAB, PICK, CALL_64, pick::CHANNEL])),
+        [PICK, REQUEST_64, pick::BALANCER],
+        Below(TimesRow(1.25, [TRIMTAB, PICK, REQUEST_64, pick::CHANNEL])),
     ),
     bound(
         ["rollouts", "1000 rollouts", rollouts::ADDED_CPU],

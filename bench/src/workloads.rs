@@ -225,7 +225,7 @@ pub(crate) struct Profile {
     pub(crate) failovers: usize,
     /// Number of comparisons in `pick` between calls through the balancer and calls over a tonic
     /// channel.
-    pub(crate) call_rounds: usize,
+    pub(crate) request_rounds: usize,
     pub(crate) rollouts: usize,
     /// The step time of the rollouts. Below 5 s, it is also the length of their intervals.
     pub(crate) rollout_step: Duration,
@@ -247,7 +247,7 @@ impl Profile {
             expiring: 10_000,
             expiring_ttl: Duration::from_secs(12),
             failovers: 5,
-            call_rounds: 50,
+            request_rounds: 50,
             rollouts: 1_000,
             rollout_step: Duration::from_secs(60),
             rollout_duration: Duration::from_secs(60),
@@ -268,7 +268,7 @@ impl Profile {
             expiring: 200,
             expiring_ttl: Duration::from_secs(4),
             failovers: 1,
-            call_rounds: 2,
+            request_rounds: 2,
             rollouts: 10,
             rollout_step: Duration::from_secs(1),
             rollout_duration: Duration::from_millis(300),

@@ -17,7 +17,7 @@ pub(crate) enum ErrorReason {
     Usage,
     InvalidArgument,
     NotFound,
-    Refused,
+    Rejected,
     Unavailable,
     WaitTimeout,
     DemoFailed,
@@ -30,16 +30,16 @@ pub(crate) enum ErrorReason {
     OutcomeUnknown,
     RolledBack,
     Held,
-    NotReadyInTime,
+    StartTimeout,
     NotExecutable,
-    NoSuchProgram,
+    CommandNotFound,
 }
 
 /// The text that `trimtab exit-codes` prints.
 pub(crate) const EXIT_CODES_HELP: &str = "\
 Exit codes, with the JSON error reasons in parentheses:
   0  success
-  1  failed or rejected; retrying won't help (failed, not_found, refused, unauthenticated,
+  1  failed or rejected; retrying won't help (failed, not_found, rejected, unauthenticated,
      permission_denied, demo_failed, conflict, replaced)
   2  invalid command line or argument (usage, invalid_argument)
   3  temporary failure; run the command again (unavailable, not_ready, outcome_unknown)
@@ -48,9 +48,9 @@ Exit codes, with the JSON error reasons in parentheses:
   6  the rollout is held, paused or unfinished (held)
   7  a check found an alarm or a setup problem (alarm)
 run exits with its program's exit code, 128 + the signal that killed the program, or one of
-  124  the program's health check did not pass in time (not_ready_in_time)
+  124  the program's health check did not pass in time (start_timeout)
   126  the program cannot be executed (not_executable)
-  127  the program does not exist (no_such_program)";
+  127  the program does not exist (command_not_found)";
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
 const FLAGS: [(&str, &str); 27] = [
@@ -66,11 +66,11 @@ const FLAGS: [(&str, &str); 27] = [
     ("options.reason", "--reason"),
     ("options.request_id", "--request-id"),
     ("pause_at", "--pause-at"),
-    ("policy.outliers.base_ejection", "--ejection"),
+    ("policy.outliers.base_ejection", "--ejection-time"),
     ("policy.outliers.consecutive_failures", "--eject-after"),
     ("policy.outliers.max_ejected_percent", "--max-ejected"),
     ("policy.slow_start", "--slow-start"),
-    ("policy.subset_size", "--subset"),
+    ("policy.subset_size", "--subset-size"),
     ("query", "--query"),
     ("rules.cookie", "--cookie"),
     ("rules.group", "--to"),
@@ -100,7 +100,7 @@ impl ErrorReason {
             Self::BrokenPipe => 0,
             Self::Failed
             | Self::NotFound
-            | Self::Refused
+            | Self::Rejected
             | Self::Unauthenticated
             | Self::PermissionDenied
             | Self::DemoFailed
@@ -112,9 +112,9 @@ impl ErrorReason {
             Self::RolledBack => 5,
             Self::Held => 6,
             Self::Alarm => 7,
-            Self::NotReadyInTime => 124,
+            Self::StartTimeout => 124,
             Self::NotExecutable => 126,
-            Self::NoSuchProgram => 127,
+            Self::CommandNotFound => 127,
         }
     }
 
@@ -125,7 +125,7 @@ impl ErrorReason {
             Self::Usage => "usage",
             Self::InvalidArgument => "invalid_argument",
             Self::NotFound => "not_found",
-            Self::Refused => "refused",
+            Self::Rejected => "rejected",
             Self::Unavailable => "unavailable",
             Self::WaitTimeout => "wait_timeout",
             Self::DemoFailed => "demo_failed",
@@ -138,9 +138,9 @@ impl ErrorReason {
             Self::OutcomeUnknown => "outcome_unknown",
             Self::RolledBack => "rolled_back",
             Self::Held => "held",
-            Self::NotReadyInTime => "not_ready_in_time",
+            Self::StartTimeout => "start_timeout",
             Self::NotExecutable => "not_executable",
-            Self::NoSuchProgram => "no_such_program",
+            Self::CommandNotFound => "command_not_found",
         }
     }
 }
@@ -251,7 +251,7 @@ fn reason_for(error: &Error) -> ErrorReason {
     match error {
         Error::Invalid(_) => ErrorReason::InvalidArgument,
         Error::NotFound(_) => ErrorReason::NotFound,
-        Error::Refused(_) => ErrorReason::Refused,
+        Error::Refused(_) => ErrorReason::Rejected,
         Error::NotReady(_) => ErrorReason::NotReady,
         Error::Conflict(_) => ErrorReason::Conflict,
         Error::PermissionDenied(_) => ErrorReason::PermissionDenied,
@@ -325,7 +325,7 @@ mod tests {
         let reasons = [
             ErrorReason::Failed,
             ErrorReason::NotFound,
-            ErrorReason::Refused,
+            ErrorReason::Rejected,
             ErrorReason::Unauthenticated,
             ErrorReason::PermissionDenied,
             ErrorReason::DemoFailed,
@@ -340,9 +340,9 @@ mod tests {
             ErrorReason::RolledBack,
             ErrorReason::Held,
             ErrorReason::Alarm,
-            ErrorReason::NotReadyInTime,
+            ErrorReason::StartTimeout,
             ErrorReason::NotExecutable,
-            ErrorReason::NoSuchProgram,
+            ErrorReason::CommandNotFound,
         ];
         assert_eq!(
             listed,

@@ -4,22 +4,22 @@ use std::time::{Duration, SystemTime};
 
 use trimtab_proto::v1::{
     Alarm, CanaryAnalysis, DescribeResponse, GroupState, GroupStatus, GroupWeight, Metric,
-    MetricUnit, Rollout, RolloutPlan, RolloutState, RolloutTarget, Route, SignalAnswer,
-    SignalResult,
+    MetricUnit, Rollout, RolloutPlan, RolloutState, RolloutTarget, Route, SignalResult,
+    SignalVerdict,
 };
 
 pub(crate) fn group(
     name: &str,
     state: GroupState,
     share: u32,
-    calls: u64,
+    requests: u64,
     errors: u64,
 ) -> GroupStatus {
     let latency = |micros| {
         Duration::from_micros(micros)
             .try_into()
             .ok()
-            .filter(|_| calls > 0)
+            .filter(|_| requests > 0)
     };
     GroupStatus {
         name: name.into(),
@@ -29,8 +29,8 @@ pub(crate) fn group(
 
         ready_capacity: 400,
         intended_basis_points: share,
-        observed_basis_points: (calls > 0).then_some(share),
-        calls,
+        observed_basis_points: (requests > 0).then_some(share),
+        requests,
         errors,
         latency_p50: latency(950),
         latency_p99: latency(7_800),
@@ -80,12 +80,12 @@ pub(crate) fn rollout() -> Rollout {
             canary,
             control,
             threshold,
-            is_beyond: canary > threshold,
+            exceeds_threshold: canary > threshold,
         }
     };
-    let signal = |name: &str, answer: SignalAnswer, message: &str, metrics| SignalResult {
+    let signal = |name: &str, verdict: SignalVerdict, message: &str, metrics| SignalResult {
         name: name.into(),
-        answer: answer.into(),
+        verdict: verdict.into(),
         message: message.into(),
         metrics,
     };
@@ -94,15 +94,15 @@ pub(crate) fn rollout() -> Rollout {
     let p95 = metric("p95", MetricUnit::Milliseconds, [58.0, 54.0, 81.0]);
     let analysis = CanaryAnalysis {
         basis_points: 2_500,
-        canary_calls: 3_441,
-        control_calls: 10_323,
+        canary_requests: 3_441,
+        control_requests: 10_323,
         control_problem: String::new(),
         signals: vec![
-            signal("failures", SignalAnswer::Passes, "", vec![failed]),
-            signal("latency", SignalAnswer::Passes, "", vec![mean, p95]),
+            signal("error-rate", SignalVerdict::Pass, "", vec![failed]),
+            signal("latency", SignalVerdict::Pass, "", vec![mean, p95]),
             signal(
                 "service",
-                SignalAnswer::NotJudged,
+                SignalVerdict::Skipped,
                 "there is no baseline",
                 Vec::new(),
             ),

@@ -37,7 +37,7 @@ pub(crate) struct AckReport {
     pub(crate) elapsed_ms: f64,
     /// The time from sending the change until all connected callers used it. `None` while some of
     /// them do not use it.
-    pub(crate) followed_ms: Option<f64>,
+    pub(crate) propagation_ms: Option<f64>,
     /// The last error, if the registry did not answer at the end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_error: Option<String>,
@@ -163,12 +163,12 @@ impl AckReport {
     ) -> Self {
         let elapsed_ms = milliseconds(elapsed);
         let all_follow = progress.confirmed == progress.callers;
-        let followed_ms = before.and_then(|before| before.followed_ms);
+        let propagation_ms = before.and_then(|before| before.propagation_ms);
         Self {
             revision,
             progress,
             elapsed_ms,
-            followed_ms: all_follow.then_some(followed_ms.unwrap_or(elapsed_ms)),
+            propagation_ms: all_follow.then_some(propagation_ms.unwrap_or(elapsed_ms)),
             last_error: None,
         }
     }
@@ -180,7 +180,7 @@ impl AckReport {
     /// The time until the connected callers followed. If some of them do not follow, this is the
     /// time until now.
     fn followed(&self) -> Duration {
-        from_milliseconds(self.followed_ms.unwrap_or(self.elapsed_ms))
+        from_milliseconds(self.propagation_ms.unwrap_or(self.elapsed_ms))
     }
 
     /// Reports how the wait ended. On success, this is a note. Otherwise it prints the callers that
@@ -311,7 +311,7 @@ mod tests {
                 ..AcksResponse::default()
             },
             elapsed_ms: 14.2,
-            followed_ms: (confirmed == callers).then_some(14.2),
+            propagation_ms: (confirmed == callers).then_some(14.2),
             last_error: None,
         }
     }

@@ -268,7 +268,7 @@ impl Call {
     /// Marks the last failed attempt as retried, because its failure has not ended the call.
     fn count_retry(&mut self) {
         if let Some(endpoint) = self.failed_at.take() {
-            endpoint.call_retried();
+            endpoint.request_retried();
         }
         if let Some(LastFailure::Response(failed)) = &mut self.last_failure {
             failed.in_flight.call.is_retried = true;
@@ -341,7 +341,7 @@ impl Call {
             if self.attempts.is_empty() {
                 self.failed_at = Some(Arc::clone(&endpoint));
             } else {
-                endpoint.call_retried();
+                endpoint.request_retried();
             }
         }
 
@@ -471,7 +471,7 @@ impl Call {
             self.channel
                 .subscription()
                 .loads()
-                .call_refused(rule_group.as_ref());
+                .request_refused(rule_group.as_ref());
         }
 
         match self.last_failure.take() {
@@ -537,7 +537,7 @@ impl Call {
         let channel = Arc::clone(&self.channel);
         let mut body = ResponseBody::new(incoming, &head, channel, in_flight, self.limit);
         if let Some(SocketClosed(closed)) = head.extensions.remove() {
-            body.end_call_after(closed.cancelled_owned());
+            body.end_request_after(closed.cancelled_owned());
         } else if let Some(outcome) = outcome {
             body.set_outcome(outcome);
         }

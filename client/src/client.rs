@@ -143,7 +143,9 @@ impl Client {
     pub fn report_ending_certificate(&self, ends: Option<SystemTime>) {
         let since_1970 = ends.and_then(|ends| ends.duration_since(SystemTime::UNIX_EPOCH).ok());
         let seconds = since_1970.unwrap_or_default().as_secs();
-        self.inner.leases().set_served_certificate_ends(seconds);
+        self.inner
+            .leases()
+            .set_served_certificate_expires_at(seconds);
     }
 
     /// The id of this process in the registry's list of callers.

@@ -19,7 +19,7 @@ use http::{Request, request, response};
 use tonic::body::Body;
 pub(crate) use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::pick_endpoint::PickContext;
-use trimtab_client_core::load_report::{OpenCall, Upload};
+use trimtab_client_core::load_report::{InFlightRequest, Upload};
 pub(crate) use trimtab_client_core::outcome::Outcome;
 
 use crate::endpoint::connection_set::StreamPermit;
@@ -35,7 +35,7 @@ pub(crate) struct InFlight {
     endpoint: Arc<Endpoint>,
     context: PickContext,
     outcome: Outcome,
-    pub(crate) call: OpenCall,
+    pub(crate) call: InFlightRequest,
     /// The HTTP/2 stream of the call. It is in use until the call has ended.
     stream: Option<StreamPermit>,
 }
@@ -48,7 +48,7 @@ impl InFlight {
         stream: Option<StreamPermit>,
     ) -> Self {
         Self {
-            call: endpoint.call_started(
+            call: endpoint.request_started(
                 request,
                 context.bucket,
                 context.follows_weights,
@@ -118,7 +118,7 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let endpoint = &self.endpoint;
-        if endpoint.call_ended(&self.call, self.outcome, Instant::now()) {
+        if endpoint.request_ended(&self.call, self.outcome, Instant::now()) {
             endpoint.connection.suspect();
         }
     }

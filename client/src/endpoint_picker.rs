@@ -186,7 +186,7 @@ impl PickedEndpoint {
     /// removed, ejected or unreachable. Finish the current call, then close the connection. This is
     /// true before the registry counts this process as a caller that uses the new route.
     pub fn is_withdrawn(&self) -> bool {
-        !self.channel.takes_calls(self.in_flight.endpoint())
+        !self.channel.takes_requests(self.in_flight.endpoint())
     }
 
     /// Waits until [`is_withdrawn`](Self::is_withdrawn) is true. Cancel safe.

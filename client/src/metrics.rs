@@ -31,8 +31,8 @@ impl ServiceMetrics {
             not_sent: retries("not_sent"),
             failed: retries("failed"),
             hedged: retries("hedged"),
-            refused: counter!("trimtab_client_retries_refused_total", vec![label()]),
-            no_instance: counter!("trimtab_client_no_instance_total", vec![label()]),
+            refused: counter!("trimtab_client_retries_throttled_total", vec![label()]),
+            no_instance: counter!("trimtab_client_no_instance_requests_total", vec![label()]),
         }
     }
 
@@ -42,6 +42,6 @@ impl ServiceMetrics {
             Label::new("service", Arc::clone(&self.service)),
             Label::new("group", Arc::clone(group)),
         ];
-        counter!("trimtab_client_retries_other_group_total", labels).increment(1);
+        counter!("trimtab_client_cross_group_retries_total", labels).increment(1);
     }
 }

@@ -30,7 +30,7 @@ use crate::registry::subscriptions::Subscription;
 
 /// The maximum number of calls that wait for an endpoint. Further calls fail at once. Each waiting
 /// call needs a few kB.
-const WAITING_CALLS_MAX: usize = 10_000;
+const WAITING_REQUESTS_MAX: usize = 10_000;
 
 /// Calls without `wait_for_ready` fail if the registry has sent no view in this time.
 const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ impl ServiceChannel {
             version: watch::Sender::new(0),
             context: Arc::new(context),
             metrics: ServiceMetrics::new(subscription.service()),
-            waiting: Semaphore::new(WAITING_CALLS_MAX),
+            waiting: Semaphore::new(WAITING_REQUESTS_MAX),
         });
 
         let subscription = Arc::new(subscription);
@@ -174,7 +174,7 @@ impl ServiceChannel {
     }
 
     /// Whether new calls can go to this endpoint. It may come from an earlier view.
-    pub(crate) fn takes_calls(&self, endpoint: &Endpoint) -> bool {
+    pub(crate) fn takes_requests(&self, endpoint: &Endpoint) -> bool {
         let is_same = |other: &Arc<Endpoint>| Arc::ptr_eq(&other.connection, &endpoint.connection);
         self.shared.picker.load().can_pick(&endpoint.group, is_same)
     }
@@ -183,7 +183,7 @@ impl ServiceChannel {
     pub(crate) async fn until_withdrawn(&self, endpoint: &Endpoint) {
         let mut version = self.shared.version.subscribe();
         // Fails only when the sender is dropped, but `self` owns it.
-        let _ = version.wait_for(|_| !self.takes_calls(endpoint)).await;
+        let _ = version.wait_for(|_| !self.takes_requests(endpoint)).await;
     }
 
     /// Counts a call whose group cannot be reached. Call it once for each call, before its first

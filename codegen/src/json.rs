@@ -30,7 +30,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("RouteChange.subject", NULL_IF_EMPTY),
     ("RoutePolicy.subset_size", NULL_IF_EMPTY),
     ("StatusResponse.leader_id", NULL_IF_EMPTY),
-    ("ThirdPartyCaller.refusal", NULL_IF_EMPTY),
+    ("ThirdPartyCaller.nack_message", NULL_IF_EMPTY),
     ("View.canary", NULL_IF_EMPTY),
     // The outer message only adds some fields to the inner one.
     ("AddReplicaResponse.members", "flatten"),
@@ -202,7 +202,7 @@ fn by_rule(field: &FieldDescriptorProto) -> String {
         }
         (_, ".google.protobuf.Timestamp", _) => with("timestamp"),
         (_, ".trimtab.v1.GroupWeight", _) => with("weights"),
-        (Type::Uint64, _, "at" | "ends") => with("unix_seconds"),
+        (Type::Uint64, _, "at") => with("unix_seconds"),
         (Type::String, _, "identity") => NULL_IF_EMPTY.to_owned(),
         (Type::Fixed64, ..) => with("hexadecimal"),
         (Type::Bytes, ..) => with("bytes"),

@@ -5,22 +5,22 @@ groups:
     rules:
       # Each replica reports the gauges of all services. One that is cut off or halted has old data, so the rules
       # ignore it while another replica leads. Without any leader, old data is better than none.
-      - record: instance:trimtab_outdated:info
+      - record: instance:trimtab_stale:info
         expr: >-
           group by (job, instance) (trimtab_alarms{kind="no_leader"} or trimtab_halted == 1)
-          and on (job) trimtab_leads == 1
+          and on (job) trimtab_is_leader == 1
 
-      - alert: TrimtabServiceHasAlarm
+      - alert: TrimtabServiceAlarm
         expr: >-
           max by (job, service, group, kind, severity)
-          (trimtab_service_alarms unless on (job, instance) instance:trimtab_outdated:info) > 0
+          (trimtab_service_alarms unless on (job, instance) instance:trimtab_stale:info) > 0
         for: 30s
         annotations:
           summary: "{{ $labels.service }}{{ with $labels.group }} {{ . }}{{ end }} has the alarm {{ $labels.kind }}"
           command: trimtab status {{ $labels.service }}
 
       # Services with alarms get their metrics first. So alarms are missing only if all 1,000 services have one.
-      - alert: TrimtabAlarmsAreOmitted
+      - alert: TrimtabAlarmsOmitted
         expr: >-
           max by (job) (trimtab_omitted_services > 0 and on (job, instance)
           count by (job, instance) (group by (job, instance, service) (trimtab_service_alarms)) >= 1000)
@@ -31,7 +31,7 @@ groups:
           command: trimtab status
 
       # With many services, a replica statuss them less often: 2 ms for each.
-      - alert: TrimtabRegistryStatusIsOld
+      - alert: TrimtabRegistryStatusStale
         expr: >-
           timestamp(trimtab_status_timestamp_seconds) - trimtab_status_timestamp_seconds > 60 + 0.004 * trimtab_services
           or (trimtab_caught_up == 1 unless trimtab_status_timestamp_seconds)
@@ -42,20 +42,20 @@ groups:
           command: trimtab status --check
 
       # The state stays until the route changes, so the alert ends by time. A held rollout has an alarm.
-      - alert: TrimtabRolloutWasRolledBack
+      - alert: TrimtabRolloutRolledBack
         expr: >-
           max by (job, service, group)
-          (trimtab_rollout_state{state="rolled_back"} unless on (job, instance) instance:trimtab_outdated:info)
+          (trimtab_rollout_state{state="rolled_back"} unless on (job, instance) instance:trimtab_stale:info)
           and on (job, service) time() - max by (job, service) (trimtab_service_last_change_timestamp_seconds) < 900
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.service }} {{ $labels.group }} was rolled back"
           command: trimtab rollout status {{ $labels.service }}
 
-      - alert: TrimtabRolloutWaits
+      - alert: TrimtabRolloutStalled
         expr: >-
           max by (job, service, group, state)
-          (trimtab_rollout_state{state=~"starting|paused"} unless on (job, instance) instance:trimtab_outdated:info)
+          (trimtab_rollout_state{state=~"starting|paused"} unless on (job, instance) instance:trimtab_stale:info)
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -64,7 +64,7 @@ groups:
 
   - name: trimtab-replicas
     rules:
-      - alert: TrimtabHasNoMetrics
+      - alert: TrimtabMetricsAbsent
         expr: absent(trimtab_build_info)
         for: 1m
         labels: { severity: critical }
@@ -72,8 +72,8 @@ groups:
           summary: No replica gives metrics, so no alert about services can fire
           command: trimtab status --check
 
-      - alert: TrimtabHasNoLeader
-        expr: group by (job) (up{job=~"trimtab.*"}) unless on (job) trimtab_leads == 1
+      - alert: TrimtabNoLeader
+        expr: group by (job) (up{job=~"trimtab.*"}) unless on (job) trimtab_is_leader == 1
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -81,14 +81,14 @@ groups:
           command: trimtab cluster status
 
       # Such as a second cluster, logs that differ, or a replica near its memory limit. docs/reference/alarms.md has all kinds.
-      - alert: TrimtabRegistryHasAlarm
+      - alert: TrimtabRegistryAlarm
         expr: trimtab_alarms > 0
         for: 30s
         annotations:
           summary: "{{ $labels.instance }} reports the alarm {{ $labels.kind }}"
           command: trimtab cluster status
 
-      - alert: TrimtabReplicaIsDown
+      - alert: TrimtabReplicaDown
         expr: up{job=~"trimtab.*"} == 0
         for: 1m
         labels: { severity: error }
@@ -96,7 +96,7 @@ groups:
           summary: Prometheus gets no metrics from {{ $labels.instance }}
           command: trimtab cluster status
 
-      - alert: TrimtabReplicaIsNotInUse
+      - alert: TrimtabReplicaNotReady
         expr: group by (job, instance) (trimtab_halted == 1 or trimtab_caught_up == 0)
         for: 1m
         labels: { severity: error }
@@ -104,58 +104,58 @@ groups:
           summary: The disk of {{ $labels.instance }} fails, or the replica cannot catch up
           command: trimtab cluster status
 
-      - alert: TrimtabReplicaIsBehind
-        expr: max by (job) (trimtab_commit_index) - on (job) group_right trimtab_applied_index > 1000
+      - alert: TrimtabReplicaLagging
+        expr: max by (job) (trimtab_raft_commit_index) - on (job) group_right trimtab_raft_applied_index > 1000
         for: 1m
         labels: { severity: error }
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind, and may serve old routes"
           command: trimtab cluster status
 
-      - alert: TrimtabElectsOften
-        expr: max by (job) (changes(trimtab_term[10m])) > 3
+      - alert: TrimtabFrequentElections
+        expr: max by (job) (changes(trimtab_raft_term[10m])) > 3
         labels: { severity: error }
         annotations:
           summary: There were at least {{ $value }} elections in 10 minutes. Disks may be slow, or the network may fail
           command: trimtab cluster status
 
-      - alert: TrimtabDiskIsNearlyFull
+      - alert: TrimtabDiskAlmostFull
         expr: trimtab_disk_free_bytes < 256 * 1024 * 1024
         labels: { severity: error }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
           command: trimtab cluster status
 
-      - alert: TrimtabHasTooManyConnections
+      - alert: TrimtabTooManyConnections
         expr: trimtab_connections > 0.9 * trimtab_connections_max
         labels: { severity: error }
         annotations:
           summary: "{{ $labels.instance }} uses more than 90% of its connections"
           command: trimtab cluster status
 
-      - alert: TrimtabCertificateEndsSoon
-        expr: trimtab_certificate_ends_seconds - time() < 7 * 24 * 3600
+      - alert: TrimtabCertificateExpiring
+        expr: trimtab_certificate_expiration_timestamp_seconds - time() < 7 * 24 * 3600
         labels: { severity: error }
         annotations:
-          summary: The {{ $labels.of }} certificate of {{ $labels.instance }} has less than 7 days left
+          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than 7 days left
           command: trimtab cluster status
 
-      - alert: TrimtabClientsNeedCertificates
-        expr: sum by (job) (trimtab_ending_certificates) > 0
+      - alert: TrimtabClientCertificatesExpiring
+        expr: sum by (job) (trimtab_expiring_client_certificates) > 0
         labels: { severity: warning }
         annotations:
           summary: Certificates of clients end soon, or have ended
-          command: trimtab auth callers
+          command: trimtab auth clients
 
-      - alert: TrimtabKeepsSilentInstances
+      - alert: TrimtabMassExpiry
         expr: max by (job) (trimtab_delayed_removals) > 0
         labels: { severity: error }
         annotations:
           summary: "{{ $value }} instances stopped their keepalives at once. Their removal is delayed"
           command: trimtab status
 
-      - alert: TrimtabCallersRejectRoutes
-        expr: sum by (job) (trimtab_refusing_callers) > 0
+      - alert: TrimtabXdsConfigRejected
+        expr: sum by (job) (trimtab_xds_nacking_callers) > 0
         labels: { severity: error }
         annotations:
           summary: "{{ $value }} gRPC clients or Envoys reject a route, and use an older one"

@@ -105,7 +105,7 @@ impl Controller {
         events.extend(object::warnings(argo));
         self.write(argo, events).await;
 
-        if releases.pause.is_none() && service.has_all_calls(&releases.stable.group) {
+        if releases.pause.is_none() && service.has_all_requests(&releases.stable.group) {
             IDLE_INTERVAL
         } else {
             BUSY_INTERVAL
@@ -180,7 +180,7 @@ impl Controller {
             rollouts: list.rollouts,
             route_age: Duration::ZERO,
         };
-        if releases.pause.is_some() && service.has_all_calls(&releases.new.group) {
+        if releases.pause.is_some() && service.has_all_requests(&releases.new.group) {
             let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
             let changed = history.changes.iter().find(|change| change.after.is_some());
             let age =

@@ -87,7 +87,7 @@ pub(crate) struct Args {
     pub(crate) tls: Option<PathBuf>,
 
     /// Judge the releases of Argo Rollouts. Each template of a Rollout is then a group. The
-    /// replicas need --deploying-sources
+    /// replicas need --deployer-sources
     #[arg(long, env = "TRIMTAB_ARGO_ROLLOUTS", hide_env_values = true)]
     pub(crate) argo_rollouts: bool,
 
@@ -95,11 +95,11 @@ pub(crate) struct Args {
     /// probe
     #[arg(
         long,
-        env = "TRIMTAB_READY_ADDRESS",
+        env = "TRIMTAB_HEALTH_PROBE_ADDRESS",
         hide_env_values = true,
         value_name = "IP:PORT"
     )]
-    pub(crate) ready_address: Option<SocketAddr>,
+    pub(crate) health_probe_address: Option<SocketAddr>,
 
     /// Format of log lines
     #[arg(

@@ -55,7 +55,7 @@ impl Known {
 
         let stored = self.lost.get(service)?;
         let mut message = stored.message.clone();
-        message.route.as_mut()?.told_ago = (now - stored.received).try_into().ok();
+        message.route.as_mut()?.age = (now - stored.received).try_into().ok();
         Some(message)
     }
 
@@ -107,7 +107,7 @@ pub(crate) mod tests {
         let later = now + Duration::from_secs(900);
         known.set_cluster(2, later);
         let route = known.report("catalog", later).unwrap().route.unwrap();
-        assert_eq!((route.revision, route.told_ago.unwrap().seconds), (7, 900));
+        assert_eq!((route.revision, route.age.unwrap().seconds), (7, 900));
     }
 
     #[test]

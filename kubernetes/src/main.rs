@@ -104,7 +104,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
     }
 
     tasks.spawn(apiserver::watch::follow(client, inventory, sets, warnings));
-    let probe = probe::serve(args.ready_address, Arc::clone(&registry.accepted));
+    let probe = probe::serve(args.health_probe_address, Arc::clone(&registry.accepted));
     tasks.spawn(registry.sync(newest_sets, gates, refusals));
 
     tokio::select! {
@@ -112,7 +112,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
             tracing::info!("stopping; the instances stay registered");
             Ok(())
         }
-        error = probe => Err(format!("cannot listen on --ready-address: {error}").into()),
+        error = probe => Err(format!("cannot listen on --health-probe-address: {error}").into()),
         ended = tasks.join_next() => Err(format!("a task of the sync ended: {ended:?}").into()),
     }
 }

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use trimtab_proto::pod_metadata::{PROBLEM_KEY, TEMPLATE_KEY};
-use trimtab_proto::v1::{Instance, ProgramExit, SourceInstance};
+use trimtab_proto::v1::{Instance, ProcessExit, SourceInstance};
 
 use crate::pod::health::{GATE, Health};
 use crate::pod::object::{Container, Pod};
@@ -231,14 +231,14 @@ fn problem(pod: &Pod) -> Option<String> {
 }
 
 /// The last end of any container of the Pod.
-fn last_exit(pod: &Pod) -> Option<ProgramExit> {
+fn last_exit(pod: &Pod) -> Option<ProcessExit> {
     let containers = pod.status.container_statuses.iter();
     let ends =
         containers.flat_map(|status| [&status.state.terminated, &status.last_state.terminated]);
     let (at, code) = ends
         .filter_map(|end| Some((end.finished_at.0?, end.exit_code)))
         .max()?;
-    Some(ProgramExit {
+    Some(ProcessExit {
         at: Some(SystemTime::from(at).into()),
         code: code.cast_unsigned(),
     })

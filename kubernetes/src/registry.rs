@@ -220,7 +220,7 @@ impl Writes {
                 tracing::debug!(%service, refused = refused.len(), "committed");
                 let warn = |(pod, reason)| {
                     let message = format!("Not registered: {reason}");
-                    let reason = "Refused";
+                    let reason = "RegistrationRejected";
                     Write::Warn(pod, Warning { reason, message })
                 };
                 replace_writes(

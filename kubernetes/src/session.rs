@@ -247,9 +247,9 @@ impl Session {
         now: Instant,
     ) -> Outcome {
         let service = result.service;
-        let is_accepted = result.refused.len() < set.len();
+        let is_accepted = result.rejected.len() < set.len();
         let mut reasons: HashMap<_, _> = result
-            .refused
+            .rejected
             .into_iter()
             .map(|refusal| (refusal.instance_id, refusal.reason))
             .collect();

@@ -39,7 +39,7 @@ pub enum Reason {
     /// A value breaks a rule.
     InvalidField,
     /// A check refused the change.
-    Refused,
+    Rejected,
     /// Too few instances are ready, a group is in use, or a replica is behind. The same request can
     /// succeed later.
     NotReady,
@@ -54,7 +54,7 @@ pub enum Reason {
 impl Reason {
     const ALL: [Self; 6] = [
         Self::InvalidField,
-        Self::Refused,
+        Self::Rejected,
         Self::NotReady,
         Self::GroupRetiring,
         Self::NoQuorum,
@@ -65,7 +65,7 @@ impl Reason {
     pub fn name(self) -> &'static str {
         match self {
             Self::InvalidField => "INVALID_FIELD",
-            Self::Refused => "REFUSED",
+            Self::Rejected => "REJECTED",
             Self::NotReady => "NOT_READY",
             Self::GroupRetiring => "GROUP_RETIRING",
             Self::NoQuorum => "NO_QUORUM",

@@ -21,13 +21,13 @@ macro_rules! parsed {
 
 parsed! {
     duration::parse => Duration;
-    CallerBehind { behind_for }
+    LaggingCaller { lag }
     DescribeResponse { window, settles_within, registers_within, gone_for }
     GroupStatus { latency_p50, latency_p99, latency_estimate, streams_end_within, gone_for }
     MassExpiry { age, ends_in }
     ReplicaStatus { uptime }
-    SilentNamespace { silent_for }
-    SourceStatus { silent_for }
+    StaleNamespace { stale_for }
+    SourceStatus { stale_for }
     Rollout { step_elapsed, step_time, teardown_in }
     RolloutPlan { step_time, bake, teardown_after, check_timeout }
 }
@@ -40,7 +40,7 @@ parsed! {
     InstanceDetail { not_ready_since }
     ReplicaStatus { snapshot_time }
     Rollout { started_at, changed_at, step_started_at }
-    ProgramExit { at }
+    ProcessExit { at }
     RouteChange { at }
 }
 
@@ -70,6 +70,6 @@ required! {
     Rollout { plan: RolloutPlan }
     RouteChange { after: Route }
     StartRolloutResponse { rollout: Rollout }
-    SteerRolloutResponse { rollout: Rollout }
+    UpdateRolloutResponse { rollout: Rollout }
     View { route: Route }
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | enum | the name, such as `"rolled_back"`; `"unknown"` if it is unset or from a newer release |
 //! | `Duration` | milliseconds; the name of the field gets the suffix `_ms` |
-//! | `Timestamp`, or seconds since 1970 in a field `*_at` or `*_ends` | RFC 3339 |
+//! | `Timestamp`, or seconds since 1970 in a field `*_at` | RFC 3339 |
 //! | `fixed64`: an id or a hash | 16 hexadecimal digits, because JavaScript rounds large numbers |
 //! | `repeated GroupWeight` | an object, such as `{"v41": 10000}` |
 //! | `oneof` | an object with the one field that is set |

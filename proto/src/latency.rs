@@ -86,12 +86,12 @@ impl Latencies {
 
     /// Number of calls.
     #[inline]
-    pub fn calls(&self) -> u64 {
+    pub fn requests(&self) -> u64 {
         self.0.iter().map(|count| u64::from(*count)).sum()
     }
 
     /// Number of calls that took at least this long. It includes the whole bucket of `latency`.
-    pub fn calls_from(&self, latency: Duration) -> u64 {
+    pub fn requests_from(&self, latency: Duration) -> u64 {
         self.0[bucket(latency)..]
             .iter()
             .map(|count| u64::from(*count))
@@ -101,12 +101,12 @@ impl Latencies {
     /// The latency of a quantile (0 to 1), interpolated within its bucket. For the last bucket, its
     /// lower bound. `None` without calls.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
-        let calls = self.calls();
-        if calls == 0 {
+        let requests = self.requests();
+        if requests == 0 {
             return None;
         }
 
-        let rank = share.clamp(0.0, 1.0) * calls as f64;
+        let rank = share.clamp(0.0, 1.0) * requests as f64;
         let mut below = 0.0;
         for (at, count) in self.0.iter().enumerate() {
             let count = f64::from(*count);
@@ -178,7 +178,7 @@ mod tests {
         let read = Latencies::from_counts(&[0, 0, 1]).unwrap();
         assert_eq!(read, latencies);
         latencies.add(&read);
-        assert_eq!(latencies.calls(), 2);
+        assert_eq!(latencies.requests(), 2);
         let counts = vec![u32::MAX; BUCKETS];
         latencies.add(&Latencies::from_counts(&counts).unwrap());
         assert_eq!(latencies.to_counts(), counts);

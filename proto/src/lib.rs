@@ -12,7 +12,6 @@ mod rule;
 mod status;
 mod visible_groups;
 
-pub mod calls;
 pub mod digest;
 pub mod duration;
 #[cfg(feature = "grpc")]
@@ -24,6 +23,7 @@ pub mod link;
 pub mod metrics_endpoint;
 pub mod plan;
 pub mod pod_metadata;
+pub mod requests;
 pub mod timestamp;
 pub mod urgency;
 pub mod view;

@@ -14,10 +14,12 @@ use crate::v1::{CounterDirection, CounterRule, IgnoreRule, SignalThreshold};
 #[non_exhaustive]
 pub enum ParseError {
     /// Not a [`SignalThreshold`].
-    #[error("must be a signal with a ratio or margin, such as latency=1.5x or failures=+1%")]
+    #[error("must be a signal with a ratio or margin, such as latency=1.5x or error-rate=+1%")]
     Threshold,
     /// Not an [`IgnoreRule`].
-    #[error("must be a signal with an optional method, such as size or 'successes:GET /items'")]
+    #[error(
+        "must be a signal with an optional method, such as response-size or 'success-rate:GET /items'"
+    )]
     Ignore,
     /// Not a [`CounterRule`].
     #[error("must be must-not-rise=SELECTOR or must-not-fall=SELECTOR")]
@@ -79,7 +81,7 @@ impl FromStr for IgnoreRule {
     fn from_str(text: &str) -> Result<Self, ParseError> {
         match text.split_once(':') {
             None => Ok(Self::new(text)),
-            // An unset variable in `successes:$METHOD` must not disable the whole signal.
+            // An unset variable in `success-rate:$METHOD` must not disable the whole signal.
             Some((_, "")) => Err(ParseError::Ignore),
             Some((signal, scope)) => Ok(Self {
                 signal: signal.to_owned(),

@@ -30,7 +30,7 @@ impl DescribeResponse {
         group.gone_for.is_none()
             || group.intended_basis_points > 0
             || rules.iter().any(|rule| rule.group == group.name)
-            || group.calls > 0
+            || group.requests > 0
             || group.unreachable > 0
             || group.in_flight > 0
     }

@@ -68,10 +68,10 @@ fn time_is_rfc_3339_or_null() {
     assert_eq!(drain["until"], json!(null));
 
     let client = json!(v1::ConnectedClient {
-        certificate_ends: 86_400,
+        certificate_expires_at: 86_400,
         ..Default::default()
     });
-    assert_eq!(client["certificate_ends"], "1970-01-02T00:00:00.000Z");
+    assert_eq!(client["certificate_expires_at"], "1970-01-02T00:00:00.000Z");
     assert_eq!(client["disconnected_at"], json!(null));
     assert_eq!(client["identity"], json!(null));
 }

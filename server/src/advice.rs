@@ -44,7 +44,7 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
             format!("rollback {name} {group} --force"),
         ),
         Verb::Teardown => (ActionKind::Command, format!("teardown {name} {group}")),
-        Verb::ForgetUnused => (ActionKind::Command, "forget --unused 30d".to_owned()),
+        Verb::ForgetUnused => (ActionKind::Command, "forget --unused-for 30d".to_owned()),
         Verb::Drain => (
             ActionKind::Drain,
             format!("instance drain {name} {instance}"),

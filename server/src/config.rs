@@ -38,7 +38,7 @@ pub const DEFAULT_LISTEN: &str = "127.0.0.1:7070";
 /// Maximum number of replicas in a cluster. More voters make writes slower.
 pub const REPLICAS_MAX: usize = VOTERS_MAX;
 
-const DEFAULT_SNAPSHOT_EVERY: u64 = 10_000;
+const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
 /// Valid values of `--memory-limit`. A larger number is probably in bytes.
 const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
 /// Maximum value of `--election-timeout`. A leader that is cut off can confirm keepalives for this
@@ -79,14 +79,14 @@ pub struct Config {
     /// The directory that holds the log and snapshots.
     pub data_dir: PathBuf,
     /// Entries applied between two snapshots.
-    pub snapshot_every: u64,
+    pub snapshot_count: u64,
     /// The memory limit in bytes. `None` means the limit of the container or machine.
     pub memory_limit: Option<usize>,
     pub leases: LeaseSettings,
     /// `None`: connections have no TLS, and every client may do everything.
     pub tls: Option<Arc<TlsSettings>>,
     /// The audit file.
-    pub audit: Option<PathBuf>,
+    pub audit_log: Option<PathBuf>,
     pub webhook: WebhookSettings,
     pub prometheus: PrometheusSettings,
     /// Counts the log lines that the process has dropped, for the metrics.
@@ -147,9 +147,9 @@ impl ServeArgs {
             ));
         }
 
-        let snapshot_every = self.snapshot_every.unwrap_or(DEFAULT_SNAPSHOT_EVERY);
-        if snapshot_every == 0 {
-            return Err(invalid("--snapshot-every", "0", "at least 1 entry"));
+        let snapshot_count = self.snapshot_count.unwrap_or(DEFAULT_SNAPSHOT_COUNT);
+        if snapshot_count == 0 {
+            return Err(invalid("--snapshot-count", "0", "at least 1 entry"));
         }
         let memory_limit = memory_limit_bytes(self.memory_limit)?;
 
@@ -157,7 +157,7 @@ impl ServeArgs {
         check_http_hosts(&http_hosts)?;
 
         let eureka = EurekaSettings {
-            plain_text: self.eureka_plain_text.unwrap_or_default(),
+            plaintext: self.eureka_plaintext.unwrap_or_default(),
             export: self.eureka_export.unwrap_or_default(),
             bridge: self
                 .eureka_bridge
@@ -181,11 +181,11 @@ impl ServeArgs {
             members,
             join,
             data_dir: self.data_dir.unwrap_or_else(default_dir),
-            snapshot_every,
+            snapshot_count,
             memory_limit,
             leases,
             tls,
-            audit: self.audit,
+            audit_log: self.audit_log,
             webhook: WebhookSettings {
                 url_file: self.webhook_url_file,
                 key_file: self.webhook_key_file,
@@ -267,13 +267,13 @@ impl ServeArgs {
         };
         if self.insecure {
             let rule =
-                "with --tls it has no effect; to accept both for a while, use --allow-plain-text";
+                "with --tls it has no effect; to accept both for a while, use --allow-plaintext";
             return Err(invalid("--insecure", "true", rule));
         }
 
-        let max_grace = match &self.expired_grace {
+        let max_grace = match &self.expired_cert_grace {
             None => GRACE_MAX,
-            Some(text) => parse_duration("--expired-grace", text, GRACE_MAX)?,
+            Some(text) => parse_duration("--expired-cert-grace", text, GRACE_MAX)?,
         };
 
         let credentials = self.load_credentials(directory, max_grace)?;
@@ -306,17 +306,17 @@ impl ServeArgs {
             return Err(invalid("--revoked", own_identity.to_string(), rule));
         }
 
-        let sources = self.deploying_sources.iter().flatten().map(|name| {
+        let sources = self.deployer_sources.iter().flatten().map(|name| {
             SourceName::parse(name)
-                .map_err(|error| invalid("--deploying-sources", name.clone(), error.to_string()))
+                .map_err(|error| invalid("--deployer-sources", name.clone(), error.to_string()))
         });
         Ok(Some(TlsSettings {
-            deploying_sources: sources.collect::<Result<_, _>>()?,
+            deployer_sources: sources.collect::<Result<_, _>>()?,
             revoked,
             credentials,
             roles,
             max_grace,
-            allow_plain_text: self.allow_plain_text,
+            allow_plaintext: self.allow_plaintext,
             allow_anonymous: self.allow_anonymous,
         }))
     }
@@ -325,11 +325,11 @@ impl ServeArgs {
     fn refuse_tls_options(&self) -> Result<(), ConfigError> {
         let needs_tls = [
             ("--role-mapping", self.role_mapping.is_some()),
-            ("--expired-grace", self.expired_grace.is_some()),
+            ("--expired-cert-grace", self.expired_cert_grace.is_some()),
             ("--revoked", self.revoked.is_some()),
-            ("--deploying-sources", self.deploying_sources.is_some()),
+            ("--deployer-sources", self.deployer_sources.is_some()),
             ("--allow-anonymous", self.allow_anonymous),
-            ("--allow-plain-text", self.allow_plain_text),
+            ("--allow-plaintext", self.allow_plaintext),
         ];
         match needs_tls.into_iter().find(|(_, is_set)| *is_set) {
             Some((setting, _)) => Err(invalid(setting, "set", "it needs --tls")),
@@ -385,15 +385,17 @@ impl ServeArgs {
         };
         let settings = LeaseSettings {
             mass_expiry_hold,
-            mass_expiry_share: self.mass_expiry_share.unwrap_or(default.mass_expiry_share),
+            mass_expiry_percent: self
+                .mass_expiry_percent
+                .unwrap_or(default.mass_expiry_percent),
             mass_expiry_min: self.mass_expiry_min.unwrap_or(default.mass_expiry_min),
             ..default
         };
 
-        if !(1..=99).contains(&settings.mass_expiry_share) {
-            let share = settings.mass_expiry_share.to_string();
+        if !(1..=99).contains(&settings.mass_expiry_percent) {
+            let share = settings.mass_expiry_percent.to_string();
             let rule = "must be 1 to 99; to delay no removal, use --mass-expiry-hold 0s";
-            return Err(invalid("--mass-expiry-share", share, rule));
+            return Err(invalid("--mass-expiry-percent", share, rule));
         }
         if settings.mass_expiry_min == 0 {
             return Err(invalid("--mass-expiry-min", "0", "at least 1 instance"));

@@ -14,7 +14,7 @@ pub(crate) use frame::{FRAME_HEAD_BYTES, frame, frame_with};
 pub(crate) use instance::{
     instance, lease_key, lease_ref, new_service, register, set_status, status,
 };
-pub(crate) use rollout::{rollout_plan, rollout_state, start_rollout, steer_rollout};
+pub(crate) use rollout::{rollout_plan, rollout_state, start_rollout, update_rollout};
 pub(crate) use route::{
     adjust, change, cluster_change, drained, forget, kind_of_group, known_route, rollback, route,
     shift, teardown, timestamp,

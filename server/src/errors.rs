@@ -43,7 +43,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
         RefusalKind::Refused if matches!(rejection, Rejection::GroupRetiring { .. }) => {
             Reason::GroupRetiring
         }
-        RefusalKind::Refused => Reason::Refused,
+        RefusalKind::Refused => Reason::Rejected,
         RefusalKind::NotReady => Reason::NotReady,
     };
 
@@ -61,7 +61,7 @@ pub(crate) fn unless_forced(reason: Reason, message: String) -> Status {
 
 /// A refusal that only this field of the request overrules, besides `force`.
 pub(crate) fn unless_overruled(field: &str, message: String) -> Status {
-    refusal(Reason::Refused, message, &[field])
+    refusal(Reason::Rejected, message, &[field])
 }
 
 /// The FAILED_PRECONDITION status. `overrides` names the fields of the request that overrule it.
@@ -102,7 +102,7 @@ impl From<ProposeError> for Status {
                 refusal(Reason::NotReady, message, &[])
             }
             ProposeError::Members(ChangeError::LosesQuorum { .. }) => {
-                unless_forced(Reason::Refused, message)
+                unless_forced(Reason::Rejected, message)
             }
             _ => Status::new(code, message),
         }

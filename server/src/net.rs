@@ -40,7 +40,7 @@ pub(crate) struct Net {
     /// `None`: connections have no TLS.
     pub(crate) tls: Option<Arc<TlsSettings>>,
     /// Whether other machines can connect without TLS, and then have all rights.
-    pub(crate) accepts_plain_text: bool,
+    pub(crate) accepts_plaintext: bool,
     pub(crate) connections: OpenConnections,
     pub(crate) limit: Arc<ConnectionLimit>,
     pub(crate) admission: Arc<Admission>,
@@ -60,8 +60,8 @@ impl Net {
         let net = Arc::new(Net {
             address: main,
             listeners,
-            accepts_plain_text: match &acceptor.tls {
-                Some(tls) => tls.allow_plain_text,
+            accepts_plaintext: match &acceptor.tls {
+                Some(tls) => tls.allow_plaintext,
                 None => listeners.is_reachable_from_outside(main),
             },
             tls: acceptor.tls,

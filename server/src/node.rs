@@ -185,7 +185,7 @@ impl Node {
 
         let replica_config = ReplicaConfig {
             election_ticks: ticks_in(config.election_timeout),
-            snapshot_every: config.snapshot_every,
+            snapshot_count: config.snapshot_count,
             ..ReplicaConfig::new(storage.identity(), rand::random())
         };
         let disk = DiskUsageMeter::new(storage.path().to_owned());
@@ -340,7 +340,7 @@ fn acceptor(
         )),
         tls: config.tls.clone(),
         connections: OpenConnections::default(),
-        audit: match &config.audit {
+        audit: match &config.audit_log {
             Some(path) => Audit::start(path.clone(), Arc::clone(tasks.failures()))
                 .map_err(NodeError::Audit)?,
             None => Audit::default(),

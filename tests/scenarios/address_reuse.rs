@@ -117,11 +117,11 @@ async fn address_reused_by_another_service_gets_no_calls_to_the_dead_instance() 
     .await;
 
     let others = replace(&cluster, &balancer, vec![dead], ("search", "v1")).await;
-    let before = others[0].server.calls();
+    let before = others[0].server.requests();
     for _ in 0..50 {
         assert_eq!(call(&balancer).await, alive.id);
     }
-    assert_eq!(others[0].server.calls(), before);
+    assert_eq!(others[0].server.requests(), before);
 }
 
 /// Three of four instances die together. Without the reuse of their addresses, mass-expiry
@@ -149,16 +149,16 @@ async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_
 
     let alive = v1.remove(0);
     let v2 = replace(&cluster, &balancer, v1, ("catalog", "v2")).await;
-    let calls = || {
+    let requests = || {
         v2.iter()
-            .map(|instance| instance.server.calls())
+            .map(|instance| instance.server.requests())
             .sum::<u64>()
     };
-    let before = calls();
+    let before = requests();
     for _ in 0..100 {
         assert_eq!(call(&balancer).await, alive.id);
     }
-    assert_eq!(calls(), before);
+    assert_eq!(requests(), before);
 }
 
 /// The process dies while no replica runs, so no replica sees its connections close. Its TTL is 10

@@ -173,7 +173,7 @@ async fn refused_requests_are_in_the_audit_file_with_the_identity() {
     assert_eq!(line["identity"], "spiffe://trimtab/service/cart");
     assert_eq!(
         (&line["kind"], &line["request"]),
-        (&"refused".into(), &"Shift".into())
+        (&"denied".into(), &"Shift".into())
     );
 }
 
@@ -193,7 +193,7 @@ async fn requests_of_operators_and_connections_of_revoked_clients_have_the_addre
     };
     let read = async || {
         let revoke = of("spiffe://trimtab/operator/ann", "requested", "Revoke");
-        (revoke, of(cart, "refused", "connection"))
+        (revoke, of(cart, "denied", "connection"))
     };
     let (revoke, connection) = eventually("both lines", read, |(revoke, connection)| {
         revoke.is_some() && connection.is_some()
@@ -222,7 +222,7 @@ async fn audit_file_that_cannot_be_written_raises_an_alarm_and_changes_continue(
     let is_raised = |alarms: &Vec<Alarm>| {
         alarms
             .iter()
-            .any(|alarm| alarm.kind() == AlarmKind::AuditFails)
+            .any(|alarm| alarm.kind() == AlarmKind::AuditLogFailing)
     };
     eventually("an alarm", alarms, is_raised).await;
     fs::remove_dir(&file).expect("removed");

@@ -146,16 +146,16 @@ async fn no_idempotent_call_fails_when_instances_are_killed_one_by_one() {
     for (id, mut instance) in instances {
         eventually(
             &format!("{id} to be called"),
-            async || instance.calls(),
-            |calls| *calls > 0,
+            async || instance.requests(),
+            |requests| *requests > 0,
         )
         .await;
         instance.kill();
-        let seen = survivor.calls();
+        let seen = survivor.requests();
         eventually(
             "calls to go on",
-            async || survivor.calls(),
-            |calls| *calls > seen + 50,
+            async || survivor.requests(),
+            |requests| *requests > seen + 50,
         )
         .await;
     }
@@ -219,12 +219,12 @@ async fn drained_instance_gets_no_calls_after_all_acks() {
     cluster
         .adjust("catalog", &instances[0].0, Adjustment::Drain(None))
         .await;
-    let before = instances[0].1.calls();
+    let before = instances[0].1.requests();
     assert!(before > 0);
     for _ in 0..200 {
         call(&mut caller, &mut counts).await;
     }
-    assert_eq!(instances[0].1.calls(), before);
+    assert_eq!(instances[0].1.requests(), before);
     cluster
         .adjust("catalog", &instances[0].0, Adjustment::Undrain)
         .await;
@@ -249,13 +249,13 @@ async fn drained_instance_gets_no_calls_after_an_election() {
         .await;
     // Wait for the calls that were sent before the change.
     traffic.goes_on(10).await;
-    let before = instances[0].1.calls();
+    let before = instances[0].1.requests();
 
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
     cluster.leader().await;
     traffic.goes_on(1_000).await;
-    assert_eq!(instances[0].1.calls(), before);
+    assert_eq!(instances[0].1.requests(), before);
     traffic.end_without_failure().await;
 }
 
@@ -276,7 +276,7 @@ async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_repli
         service: "catalog".to_owned(),
         group: "v1".to_owned(),
         predecessors: false,
-        quiet: Some(Duration::ZERO),
+        idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,
         expected_route_revision: None,

@@ -69,7 +69,7 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
     .await;
     assert_eq!(status.callers, 2);
     let behind = status
-        .callers_behind
+        .lagging_callers
         .iter()
         .map(|caller| &*caller.caller_id);
     let expected = ["w1 of spiffe://trimtab/service/web"];

@@ -29,9 +29,9 @@ use trimtab_tests::simulated_caller::{Attempts, Caller, ConnectionState, Outcome
 const SERVICE: &str = "catalog";
 const TERM: u64 = 1;
 /// The number of calls that measure the shares of the client crate.
-const CALLS: u32 = 500;
+const REQUESTS: u32 = 500;
 /// The maximum difference between two shares of a group: 6 calls.
-const TOLERANCE: f64 = 6.0 / CALLS as f64;
+const TOLERANCE: f64 = 6.0 / REQUESTS as f64;
 /// The minimum number of SUSPECT instances that count as alive. The registry has the same constant.
 const ALIVE_MIN: usize = 3;
 
@@ -254,18 +254,18 @@ fn shares_by_client(view: &ServiceView, suspect_connected: bool) -> Shares {
         caller.set_connection(SERVICE, instance.address().as_str(), state);
     }
     caller.tick(SERVICE, now, true, &mut rng);
-    let mut calls: BTreeMap<String, u32> = BTreeMap::new();
-    for _ in 0..CALLS {
+    let mut requests: BTreeMap<String, u32> = BTreeMap::new();
+    for _ in 0..REQUESTS {
         let mut turn = Attempts::default();
         let Some(picked) = caller.pick(SERVICE, &mut turn, now, &mut rng) else {
             return Shares::new();
         };
-        *calls.entry(picked.group().to_owned()).or_default() += 1;
-        caller.end_call(picked, Outcome::Success, &mut turn, now);
+        *requests.entry(picked.group().to_owned()).or_default() += 1;
+        caller.end_request(picked, Outcome::Success, &mut turn, now);
     }
-    let shares = calls.into_iter();
+    let shares = requests.into_iter();
     shares
-        .map(|(group, calls)| (group, f64::from(calls) / f64::from(CALLS)))
+        .map(|(group, requests)| (group, f64::from(requests) / f64::from(REQUESTS)))
         .collect()
 }
 

@@ -99,7 +99,7 @@ struct Stage {
 impl Stage {
     fn new() -> Stage {
         let views = Views::new();
-        let client = Arc::new(ClientConnection::plain_text(([127, 0, 0, 1], 1).into()));
+        let client = Arc::new(ClientConnection::plaintext(([127, 0, 0, 1], 1).into()));
         let replica = ReplicaInfo::default();
         let mut watching = WatchStream::new(
             replica,
@@ -114,7 +114,7 @@ impl Stage {
         };
         let subscribe = Subscribe {
             service: "catalog".to_owned(),
-            takes_deltas: true,
+            accepts_deltas: true,
             ..Subscribe::default()
         };
         for kind in [Ask::Hello(hello), Ask::Subscribe(subscribe)] {

@@ -33,7 +33,7 @@ async fn route_and_rollout_are_those_of_one_revision() {
                 .await
                 .expect("started");
             operator
-                .steer_rollout(&abort, &retry())
+                .update_rollout(&abort, &retry())
                 .await
                 .expect("aborted");
         }

@@ -17,7 +17,7 @@ fn report(service: &str, failed: [(&str, u64); 2]) -> Ask {
     let loads = failed.into_iter().map(|(group, errors)| GroupLoad {
         service: service.to_owned(),
         group: group.to_owned(),
-        calls: 600,
+        requests: 600,
         errors,
         ..GroupLoad::default()
     });
@@ -30,7 +30,10 @@ fn report(service: &str, failed: [(&str, u64); 2]) -> Ask {
 /// The release fails so many calls that the service has a critical alarm too, which comes first.
 fn assert_alarm_of_release(status: &DescribeResponse, beginning: &str) {
     let kinds = Vec::from_iter(status.alarms.iter().map(|alarm| alarm.kind()));
-    assert_eq!(kinds, [AlarmKind::CallsFail, AlarmKind::ReleaseFails]);
+    assert_eq!(
+        kinds,
+        [AlarmKind::HighErrorRate, AlarmKind::ReleaseHighErrorRate]
+    );
     let message = &status.alarms[1].message;
     assert!(message.starts_with(beginning), "{message}");
 }
@@ -74,7 +77,11 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
     let status = eventually(
         "the reported calls",
         async || operator.describe("repair").await.expect("described"),
-        |status| status.group("v2").is_some_and(|group| group.calls == 600),
+        |status| {
+            status
+                .group("v2")
+                .is_some_and(|group| group.requests == 600)
+        },
     )
     .await;
     let alarm = "v1 fails 30.0% of its 600 calls, v2 0.0%";
@@ -130,7 +137,11 @@ async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, 
     eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.group("v2").is_some_and(|group| group.calls == 600),
+        |status| {
+            status
+                .group("v2")
+                .is_some_and(|group| group.requests == 600)
+        },
     )
     .await;
     let target = ShiftTarget::SwitchTo("v2".to_owned());
@@ -157,7 +168,7 @@ async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
             service: "catalog".to_owned(),
             instance_id: id.to_owned(),
             errors,
-            calls: 300,
+            requests: 300,
             ..InstanceErrors::default()
         });
         reports.instance_errors.extend(instances);
@@ -184,7 +195,7 @@ async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
     let Ask::LoadReports(mut reports) = report("catalog", [("v1", 0), ("v2", 12)]) else {
         unreachable!("it reports");
     };
-    reports.loads[0].calls = 6_000;
+    reports.loads[0].requests = 6_000;
     reports.instance_errors.push(InstanceErrors {
         service: "catalog".to_owned(),
         instance_id: "c".to_owned(),
@@ -195,12 +206,17 @@ async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
     let status = eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.group("v2").is_some_and(|group| group.calls == 600),
+        |status| {
+            status
+                .group("v2")
+                .is_some_and(|group| group.requests == 600)
+        },
     )
     .await;
     let kinds = Vec::from_iter(status.alarms.iter().map(|alarm| alarm.kind()));
     assert!(
-        kinds.contains(&AlarmKind::InstanceFails) && !kinds.contains(&AlarmKind::ReleaseFails),
+        kinds.contains(&AlarmKind::InstanceHighErrorRate)
+            && !kinds.contains(&AlarmKind::ReleaseHighErrorRate),
         "{:?}",
         status.alarms
     );
@@ -240,7 +256,11 @@ async fn identity_that_reports_most_failed_calls_is_named() {
     let status = eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.group("v2").is_some_and(|group| group.calls == 1_200),
+        |status| {
+            status
+                .group("v2")
+                .is_some_and(|group| group.requests == 1_200)
+        },
     )
     .await;
     let reporter = "spiffe://trimtab/reader reported 600 of the 620 failed calls";
@@ -263,15 +283,18 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
     let operator = cluster.operator();
     register_releases(&cluster, &operator).await;
     let mut callers = Vec::new();
-    for (replica, role, calls) in [(2, "service/web", 600), (3, "service/cart", 1_000_000)] {
+    for (replica, role, requests) in [(2, "service/web", 600), (3, "service/cart", 1_000_000)] {
         let client = DiscoveryClient::new(cluster.channel_as(replica, role));
         let (mut watch, _) = Watch::open_with(client, "web").await;
         watch.follow("catalog", 2).await;
-        let failed = [("v1", 0), ("v2", if calls == 600 { 180 } else { 0 })];
+        let failed = [("v1", 0), ("v2", if requests == 600 { 180 } else { 0 })];
         let Ask::LoadReports(mut reports) = report("catalog", failed) else {
             unreachable!("it reports");
         };
-        reports.loads.iter_mut().for_each(|load| load.calls = calls);
+        reports
+            .loads
+            .iter_mut()
+            .for_each(|load| load.requests = requests);
         watch.ask(Ask::LoadReports(reports)).await;
         callers.push(watch);
     }
@@ -281,7 +304,7 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
         |status| {
             status
                 .group("v2")
-                .is_some_and(|group| group.calls == 1_000_600)
+                .is_some_and(|group| group.requests == 1_000_600)
         },
     )
     .await;
@@ -310,7 +333,7 @@ async fn calls_that_find_no_instance_count_as_failed() {
     let status = eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.no_instance_calls == 600,
+        |status| status.no_instance_requests == 600,
     )
     .await;
     let alarm = "all 1200 calls to catalog fail; 600 found no instance that callers reach";

@@ -153,7 +153,7 @@ async fn all_replicas_restart_from_their_disks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_was_away_for_long_catches_up_from_a_snapshot() {
     let mut cluster = Harness::replicas(3)
-        .flags(&["--snapshot-every=20"])
+        .flags(&["--snapshot-count=20"])
         .start()
         .await;
     let away = *cluster.running().iter().max().expect("three replicas");

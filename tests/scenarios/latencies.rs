@@ -17,7 +17,7 @@ fn report(latency_buckets: Vec<u32>, errors: u64) -> Ask {
         loads: vec![GroupLoad {
             service: "catalog".to_owned(),
             group: "v1".to_owned(),
-            calls: latency_buckets.iter().map(|count| u64::from(*count)).sum(),
+            requests: latency_buckets.iter().map(|count| u64::from(*count)).sum(),
             errors,
             latency_buckets,
             ..GroupLoad::default()
@@ -26,7 +26,7 @@ fn report(latency_buckets: Vec<u32>, errors: u64) -> Ask {
     })
 }
 
-fn calls(count: usize, took: Duration) -> Vec<u32> {
+fn requests(count: usize, took: Duration) -> Vec<u32> {
     let mut latencies = Latencies::default();
     (0..count).for_each(|_| latencies.count(took));
     latencies.to_counts()
@@ -44,14 +44,18 @@ async fn latencies_are_merged_over_callers_and_replicas() {
     for (replica, count, took, errors) in loads {
         let mut watch = Watch::open(&cluster, replica, &format!("w{replica}")).await;
         watch.follow("catalog", 1).await;
-        watch.ask(report(calls(count, took), errors)).await;
+        watch.ask(report(requests(count, took), errors)).await;
         watches.push(watch);
     }
     let operator = cluster.operator();
     let status = eventually(
         "both reports",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.group("v1").is_some_and(|group| group.calls == 100),
+        |status| {
+            status
+                .group("v1")
+                .is_some_and(|group| group.requests == 100)
+        },
     )
     .await;
     let group = status.group("v1").expect("a group");
@@ -81,7 +85,7 @@ async fn more_counts_than_there_are_buckets_are_refused() {
 /// The operator reads the latencies that the client crate measures.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_crate_reports_latencies_and_failures() {
-    const CALLS: u64 = 20;
+    const REQUESTS: u64 = 20;
     const FAILED: u64 = 2;
     let took = Duration::from_millis(60);
     let cluster = Cluster::start(1).await;
@@ -95,7 +99,7 @@ async fn client_crate_reports_latencies_and_failures() {
         .connect_picker()
         .await
         .expect("known");
-    let calls = (0..CALLS).map(|number| {
+    let requests = (0..REQUESTS).map(|number| {
         let picker = picker.clone();
         tokio::spawn(async move {
             let picked = picker.pick().await.expect("an instance");
@@ -107,14 +111,18 @@ async fn client_crate_reports_latencies_and_failures() {
             }
         })
     });
-    for call in calls.collect::<Vec<_>>() {
+    for call in requests.collect::<Vec<_>>() {
         call.await.expect("ended");
     }
     let operator = cluster.operator();
     let status = eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.group("v1").is_some_and(|group| group.calls == CALLS),
+        |status| {
+            status
+                .group("v1")
+                .is_some_and(|group| group.requests == REQUESTS)
+        },
     )
     .await;
     let group = status.group("v1").expect("a group");

@@ -263,7 +263,7 @@ async fn teardown_reaches_instances_at_every_replica() {
         service: "catalog".to_owned(),
         group: "v0".to_owned(),
         predecessors: false,
-        quiet: None,
+        idle_for: None,
         end_streams_after: None,
         ignore_alarms: false,
         expected_route_revision: None,

@@ -190,7 +190,7 @@ async fn a_replica_gets_a_vote_right_after_it_was_taken_in() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
     let mut cluster = Harness::replicas(1)
-        .flags(&["--snapshot-every=40"])
+        .flags(&["--snapshot-count=40"])
         .start()
         .await;
     for id in 2..=4 {
@@ -323,7 +323,7 @@ async fn replica_that_lost_its_disk_votes_again_after_remove_add_and_promote() {
         let status = operator.cluster_status().await.unwrap_or_default();
         let replicas = status.replicas.iter();
         replicas
-            .filter(|replica| replica.unanswered_by.contains(&3))
+            .filter(|replica| replica.unresponsive_peers.contains(&3))
             .count()
     };
     eventually("both to miss replica 3", noticed, |count| *count == 2).await;
@@ -337,7 +337,7 @@ async fn replica_that_lost_its_disk_votes_again_after_remove_add_and_promote() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_of_all_replicas_loses_no_write() {
     let mut cluster = Harness::replicas(3)
-        .flags(&["--snapshot-every=40"])
+        .flags(&["--snapshot-count=40"])
         .start()
         .await;
     let operator = cluster.operator();

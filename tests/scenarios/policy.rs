@@ -166,14 +166,14 @@ async fn invalid_policy_is_refused() {
     assert!(words.contains(said), "{words}");
 }
 
-/// Makes `calls` calls, with or without a key. Returns the number of calls to each instance.
+/// Makes `requests` calls, with or without a key. Returns the number of calls to each instance.
 async fn picks(
     picker: &EndpointPicker,
-    calls: u32,
+    requests: u32,
     key: Option<&StickyKey>,
 ) -> BTreeMap<String, u32> {
     let mut counts = BTreeMap::new();
-    for _ in 0..calls {
+    for _ in 0..requests {
         let picked = match key {
             Some(key) => picker.pick_for_key(key).await,
             None => picker.pick().await,
@@ -188,7 +188,7 @@ async fn picks(
 /// A running caller uses the new policy from the next view.
 #[tokio::test(flavor = "multi_thread")]
 async fn running_caller_applies_a_new_policy() {
-    const CALLS: u32 = 60;
+    const REQUESTS: u32 = 60;
     let cluster = Cluster::start(1).await;
     let ids = ["a", "b", "c"];
     let instances = ids.map(|id| Instance::start("v1", id));
@@ -204,7 +204,7 @@ async fn running_caller_applies_a_new_policy() {
         .expect("known");
     eventually(
         "calls to all instances",
-        async || picks(&picker, CALLS, None).await,
+        async || picks(&picker, REQUESTS, None).await,
         |counts| counts.len() == ids.len(),
     )
     .await;
@@ -224,19 +224,19 @@ async fn running_caller_applies_a_new_policy() {
     };
 
     set(Balancing::RoundRobin).await;
-    let counts = picks(&picker, CALLS, None).await;
+    let counts = picks(&picker, REQUESTS, None).await;
     assert!(
-        counts.values().all(|count| *count == CALLS / 3),
+        counts.values().all(|count| *count == REQUESTS / 3),
         "{counts:?}"
     );
 
     set(Balancing::ConsistentHash).await;
     for user in ["ann", "bob"] {
-        let counts = picks(&picker, CALLS, Some(&StickyKey::new(user))).await;
+        let counts = picks(&picker, REQUESTS, Some(&StickyKey::new(user))).await;
         assert_eq!(counts.len(), 1, "{user}: {counts:?}");
     }
     let mut met = BTreeSet::new();
-    for user in 0..CALLS {
+    for user in 0..REQUESTS {
         let key = StickyKey::new(format!("user-{user}"));
         met.extend(picks(&picker, 1, Some(&key)).await.into_keys());
     }

@@ -51,7 +51,7 @@ async fn batch_registration_refuses_only_the_invalid_instances() {
                     last = registered.lease;
                     assert!(registered.keepalive_interval.is_some());
                 }
-                Said::Refused(refusal) => {
+                Said::Rejected(refusal) => {
                     assert_eq!(place, 7, "{refusal:?}");
                     assert_eq!(refusal.code, tonic::Code::InvalidArgument as u32);
                     assert!(refusal.message.contains("NOT-A-NAME"), "{refusal:?}");

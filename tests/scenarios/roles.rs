@@ -73,7 +73,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Rollouts/InspectQueries", DEPLOYS),
     ("trimtab.v1.Rollouts/ListRollouts", READS),
     ("trimtab.v1.Rollouts/StartRollout", DEPLOYS),
-    ("trimtab.v1.Rollouts/SteerRollout", DEPLOYS),
+    ("trimtab.v1.Rollouts/UpdateRollout", DEPLOYS),
     ("trimtab.v1.Sources/AllowSource", OPERATES),
     ("trimtab.v1.Sources/ListSources", READS),
     ("trimtab.v1.Sources/RemoveSource", OPERATES),

@@ -39,7 +39,7 @@ async fn incomplete_or_ambiguous_plan_rules_are_rejected() {
         json!({"thresholds": [{"signal": "latency=2x"}]}),
         json!({"thresholds": [{"signal": "latency", "limit": {"margin_percent": 1}}]}),
         json!({"thresholds": [{"signal": "latency", "limit": {"margin_ms": -1}}]}),
-        json!({"ignore": [{"signal": "successes:GET /items"}]}),
+        json!({"ignore": [{"signal": "success-rate:GET /items"}]}),
         json!({"counters": [{"selector": "rate(a)", "direction": "must_not_rise"}]}),
     ] {
         assert_eq!(

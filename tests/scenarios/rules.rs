@@ -14,7 +14,7 @@ use trimtab_proto::v1::rule::Condition;
 use trimtab_proto::v1::{AlarmKind, DescribeResponse, Rule};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
-use trimtab_tests::instance::{Behaviour, Instance, calls};
+use trimtab_tests::instance::{Behaviour, Instance, requests};
 
 /// The rule for the calls of [`as_tester`].
 pub(crate) fn tester_to(group: &str) -> Rule {
@@ -91,12 +91,12 @@ async fn retries_and_hedges_stay_in_the_group_of_the_rule() {
         instance.set_behaviour(Behaviour::Fails(Code::Unavailable));
     }
     ask(&retrying, as_tester()).await.expect_err("v2 fails");
-    assert_eq!(calls(&new), 3);
+    assert_eq!(requests(&new), 3);
     for instance in &new {
         instance.set_behaviour(Behaviour::RespondsAfter(Duration::from_millis(100)));
     }
     assert_eq!(ask(&hedging, as_tester()).await.expect("slow"), "v2");
-    assert_eq!(old.calls(), 0);
+    assert_eq!(old.requests(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,7 +123,7 @@ async fn call_fails_without_an_instance_unless_its_rule_has_a_fallback() {
     cluster.adjust("catalog", "b", drain).await;
     let status = cluster.operator().describe("catalog").await;
     let status = status.expect("described");
-    assert_eq!(status.no_instance_calls, 0);
+    assert_eq!(status.no_instance_requests, 0);
     let mut alarms = status.alarms.iter();
     assert!(alarms.any(|alarm| alarm.kind() == AlarmKind::GroupDown && alarm.group == "v2"));
 
@@ -151,9 +151,9 @@ async fn calls_by_rule_are_counted_apart_and_in_flight_with_the_others() {
     for request in [as_tester(), as_tester(), plain()] {
         ask(&balancer, request).await.expect("a response");
     }
-    let has_all = |status: &DescribeResponse| status.groups[0].calls == 3;
+    let has_all = |status: &DescribeResponse| status.groups[0].requests == 3;
     let status = eventually("the calls", describe, has_all).await;
-    assert_eq!(status.groups[0].direct_calls, 2);
+    assert_eq!(status.groups[0].direct_requests, 2);
 
     instance.set_behaviour(Behaviour::Hangs);
     let has_both = |status: &DescribeResponse| status.groups[0].in_flight == 2;

@@ -53,7 +53,7 @@ async fn answer(mut stream: TcpStream, path: &str, started: Instant) -> io::Resu
         .write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes())
         .await?;
     // 200 calls in a second.
-    let calls = |route| {
+    let requests = |route| {
         format!(
             "http_requests_total{{handler=\"{route}\",code=\"200\"}} {}\n",
             started.elapsed().as_millis() / 5
@@ -64,8 +64,8 @@ async fn answer(mut stream: TcpStream, path: &str, started: Instant) -> io::Resu
         "/gigabyte" => ("# secret".repeat(1_000) + "\n", 125_000),
         "/long-line" => ("secret".repeat(10_000), 1),
         "/nan" => ("process_cpu_seconds_total NaN\n".to_owned(), 1),
-        "/busy" => (calls("/cart"), 1),
-        "/probed" => (calls("/healthz"), 1),
+        "/busy" => (requests("/cart"), 1),
+        "/probed" => (requests("/healthz"), 1),
         _ => ("<html>secret</html>".to_owned(), 1),
     };
     for _ in 0..times {
@@ -150,7 +150,7 @@ async fn tear_down(
         service: service.to_owned(),
         group: group.to_owned(),
         predecessors: false,
-        quiet: None,
+        idle_for: None,
         end_streams_after: None,
         ignore_alarms: false,
         expected_route_revision: None,
@@ -205,7 +205,7 @@ async fn canary_whose_endpoint_hangs_is_held_and_delays_no_other_rollout() {
         start(&operator, service, plan(6)).await;
     }
     cluster.stop(cluster.leader().await).await;
-    until(&operator, "good", is_in(RolloutState::Done)).await;
+    until(&operator, "good", is_in(RolloutState::Completed)).await;
     // On a busy machine, the rollout may first be held because it has too few calls.
     let reason = "instance v2 cannot be read: its response did not end";
     until(&operator, "stuck", |status| {
@@ -236,7 +236,7 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
         };
         start(&operator, service, plan).await;
     }
-    until(&operator, "catalog", is_in(RolloutState::Done)).await;
+    until(&operator, "catalog", is_in(RolloutState::Completed)).await;
     let alarm = |status: &DescribeResponse| {
         status
             .alarms
@@ -251,7 +251,7 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
         "{raised:?}"
     );
     assert_eq!(
-        alarm(&until(&operator, "allowed", is_in(RolloutState::Done)).await),
+        alarm(&until(&operator, "allowed", is_in(RolloutState::Completed)).await),
         None
     );
 

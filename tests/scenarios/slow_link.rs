@@ -16,7 +16,7 @@ use trimtab_tests::proxy::{Proxy, Slowness};
 /// Starts a registry whose service `catalog` has this many megabytes.
 async fn registry(megabytes: u32) -> Cluster {
     let cluster = Harness::replicas(1)
-        .flags(&["--snapshot-every=1"])
+        .flags(&["--snapshot-count=1"])
         .start()
         .await;
     for batch in 0..megabytes {

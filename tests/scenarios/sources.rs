@@ -67,7 +67,7 @@ async fn second_stream_waits_and_its_equal_set_makes_no_revision() {
     let beat = async || second.heartbeat().await.expect("answered");
     eventually("the second stream is active", beat, |active| *active).await;
     let result = second.sync("catalog", &pods).await.expect("compared");
-    assert_eq!(result.refused, []);
+    assert_eq!(result.rejected, []);
     assert_eq!(cluster.status(1).await[0].commit_index, before);
 }
 
@@ -104,14 +104,14 @@ async fn invalid_instance_is_refused_and_the_others_are_written() {
         ..pod("v1", "c")
     };
     let pods = [pod("v1", "a"), pod("v 1", "b"), foreign, pod("v2", "d")];
-    let refused = stream.sync("catalog", &pods).await.expect("sent").refused;
+    let refused = stream.sync("catalog", &pods).await.expect("sent").rejected;
     let ids: Vec<&str> = refused.iter().map(|one| &*one.instance_id).collect();
     assert_eq!(ids, ["b", "c"]);
     let hint = "`trimtab source allow catalog a/test`";
     assert!(refused[1].reason.ends_with(hint), "{refused:?}");
     assert_eq!(instances(&cluster, "catalog").await, ["a", "d"]);
     let result = stream.sync("v1.catalog", &pods).await.expect("sent");
-    assert_eq!(result.refused.len(), pods.len());
+    assert_eq!(result.rejected.len(), pods.len());
 
     let described = cluster.operator().describe("catalog").await;
     let alarms = described.expect("described").alarms;
@@ -127,7 +127,7 @@ async fn refused_instance_does_not_get_the_service_after_a_loss_of_data() {
     let mut after = active(&empty, |id| channel(&empty, id)).await;
     after.known = before.known;
     let result = after.sync("pay", &[pod("main", "thief")]).await;
-    assert_eq!(result.expect("sent").refused.len(), 1);
+    assert_eq!(result.expect("sent").rejected.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,7 +184,7 @@ async fn deploying_source_changes_only_services_whose_instances_are_all_its_own(
             .await
     };
     for (source, service, rules, why) in [
-        ("a", "other", None, "--deploying-sources a"),
+        ("a", "other", None, "--deployer-sources a"),
         ("deploying", "other", None, "another source"),
         ("deploying", "leased", None, "with a lease"),
         ("deploying", "empty", None, "no instances"),

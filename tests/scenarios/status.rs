@@ -70,9 +70,9 @@ async fn caller_that_uses_an_older_route_is_named_with_its_age() {
         "{:?}",
         status.alarms
     );
-    let behind = &status.callers_behind[0];
+    let behind = &status.lagging_callers[0];
     assert_eq!(behind.revision, view.revision);
-    assert!(behind.behind_for() >= Some(Duration::from_secs(2)));
+    assert!(behind.lag() >= Some(Duration::from_secs(2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -67,14 +67,14 @@ async fn ack_of_a_revision_that_was_not_sent_is_ignored() {
 async fn registry_without_data_says_that_it_is_new_until_it_restarts() {
     let mut cluster = Cluster::start(1).await;
     let (_, founded) = Watch::welcomed(&cluster, 1, "w").await;
-    let new_for = founded.new_for.expect("it is new");
-    assert!(new_for.seconds < 10, "{new_for:?}");
+    let warmup_remaining = founded.warmup_remaining.expect("it is new");
+    assert!(warmup_remaining.seconds < 10, "{warmup_remaining:?}");
     cluster.stop(1).await;
     cluster.start_again(1).await;
     cluster.all_ready().await;
     let (_, restarted) = Watch::welcomed(&cluster, 1, "w").await;
     assert_eq!(restarted.cluster_id, founded.cluster_id);
-    assert_eq!(restarted.new_for, None);
+    assert_eq!(restarted.warmup_remaining, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,7 +164,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         service: "catalog".to_owned(),
         group: "v1".to_owned(),
         predecessors: false,
-        quiet: Some(Duration::ZERO),
+        idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,
         expected_route_revision: None,
@@ -191,11 +191,11 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.group("v1").is_some_and(|group| group.calls == 7),
+        |status| status.group("v1").is_some_and(|group| group.requests == 7),
     )
     .await;
     let loud = Teardown {
-        quiet: Some(Duration::from_secs(600)),
+        idle_for: Some(Duration::from_secs(600)),
         ..teardown.clone()
     };
     let refused = operator.teardown(&loud, &ChangeOptions::default()).await;
@@ -207,15 +207,15 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         .expect("torn down");
 }
 
-fn load(group: &str, calls: u64, age: Duration) -> Ask {
+fn load(group: &str, requests: u64, age: Duration) -> Ask {
     Ask::LoadReports(LoadReports {
         loads: vec![GroupLoad {
             service: "catalog".to_owned(),
             group: group.to_owned(),
-            calls,
+            requests,
             errors: 1,
             latency_total: None,
-            last_call_age: prost_types::Duration::try_from(age).ok(),
+            last_request_age: prost_types::Duration::try_from(age).ok(),
             latency_buckets: Vec::new(),
             in_flight: 0,
             ..GroupLoad::default()

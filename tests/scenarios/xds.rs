@@ -302,7 +302,7 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
         service: "catalog".to_owned(),
         group: "v1".to_owned(),
         predecessors: false,
-        quiet: Some(Duration::ZERO),
+        idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,
         expected_route_revision: None,
@@ -380,12 +380,12 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
         let status = operator.describe("catalog").await.expect("described");
         status.group("v2").map(|group| group.in_flight)
     };
-    eventually("the report", in_flight, |calls| *calls == Some(2)).await;
+    eventually("the report", in_flight, |requests| *requests == Some(2)).await;
     let teardown = Teardown {
         service: "catalog".to_owned(),
         group: "v2".to_owned(),
         predecessors: false,
-        quiet: Some(Duration::ZERO),
+        idle_for: Some(Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,
         expected_route_revision: None,
@@ -400,13 +400,16 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
 
     // Clients omit clusters without calls.
     reports.send(Vec::new()).await;
-    eventually("the next report", in_flight, |calls| *calls == Some(0)).await;
+    eventually("the next report", in_flight, |requests| {
+        *requests == Some(0)
+    })
+    .await;
     let torn_down = operator.teardown(&teardown, &options).await;
     torn_down.expect("no calls in flight");
 }
 
 /// The report of calls to a cluster that this group answered.
-fn answered(cluster: &str, group: &str, calls: u64) -> ClusterStats {
+fn answered(cluster: &str, group: &str, requests: u64) -> ClusterStats {
     ClusterStats {
         cluster_name: cluster.to_owned(),
         upstream_locality_stats: vec![UpstreamLocalityStats {
@@ -414,7 +417,7 @@ fn answered(cluster: &str, group: &str, calls: u64) -> ClusterStats {
                 region: group.to_owned(),
                 ..Locality::default()
             }),
-            total_successful_requests: calls,
+            total_successful_requests: requests,
             ..UpstreamLocalityStats::default()
         }],
         ..ClusterStats::default()
@@ -431,12 +434,13 @@ async fn fallbacks_do_not_count_as_unreachable_until_a_drain_has_ended() {
     let report_fallback = async || {
         reports.send(vec![answered("catalog/v1", "v2", 7)]).await;
         let status = operator.describe("catalog").await.expect("described");
-        (status.groups[0].unreachable, status.groups[1].calls)
+        (status.groups[0].unreachable, status.groups[1].requests)
     };
     cluster
         .adjust("catalog", "a", Adjustment::Drain(None))
         .await;
-    let (unreachable, _) = eventually("a report", &report_fallback, |(_, calls)| *calls > 0).await;
+    let (unreachable, _) =
+        eventually("a report", &report_fallback, |(_, requests)| *requests > 0).await;
     assert_eq!(unreachable, 0);
 
     let undrained = Instant::now();
@@ -462,8 +466,13 @@ async fn fallbacks_count_as_unreachable_and_calls_by_name_have_no_share() {
     let groups = async || {
         let status = operator.describe("catalog").await.expect("described");
         let groups = status.groups.into_iter();
-        let counts =
-            groups.map(|group| (group.calls, group.unreachable, group.observed_basis_points));
+        let counts = groups.map(|group| {
+            (
+                group.requests,
+                group.unreachable,
+                group.observed_basis_points,
+            )
+        });
         counts.collect::<Vec<_>>()
     };
     let expected = [(7, 0, Some(10_000)), (50, 7, Some(0))];
@@ -491,7 +500,7 @@ async fn calls_that_xds_clients_report_are_counted_with_the_others() {
         async || operator.describe("catalog").await.expect("described"),
         |status| {
             let group = status.group("v1");
-            group.is_some_and(|group| (group.calls, group.errors) == (10, 1))
+            group.is_some_and(|group| (group.requests, group.errors) == (10, 1))
         },
     )
     .await;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_tests::simulated_caller::{Caller as Core, ConnectionState};
 
-use crate::calls::{Call, UnderWay};
 use crate::chance::Chance;
 use crate::connections::Connection;
 use crate::fleet::ZONES;
@@ -16,12 +15,13 @@ use crate::lost_registry;
 use crate::packet::Flow;
 use crate::picks::Picks;
 use crate::planted::Planted;
+use crate::requests::{Call, UnderWay};
 use crate::world::{Event, SERVICES, World};
 
 /// The time between two calls of a caller to a service, in milliseconds.
-const CALL_EVERY: u64 = 100;
+const REQUEST_EVERY: u64 = 100;
 /// The same for a busy caller.
-const BUSY_CALL_EVERY: u64 = 20;
+const BUSY_REQUEST_EVERY: u64 = 20;
 
 /// Something that a caller does at a scheduled time.
 #[derive(Debug, Clone)]
@@ -111,12 +111,12 @@ impl Caller {
 
     /// The number of calls that wait for an instance, and the number of calls that an instance is
     /// processing.
-    pub(crate) fn open_calls(&self) -> (usize, usize) {
+    pub(crate) fn in_flight(&self) -> (usize, usize) {
         (self.waiting.len(), self.under_way.len())
     }
 
     /// The number of calls that wait although an instance is available.
-    pub(crate) fn stuck_calls(&self) -> usize {
+    pub(crate) fn stuck_requests(&self) -> usize {
         let is_stuck = |call: &&Call| self.picks[call.service].has_anyone();
         self.waiting.iter().filter(is_stuck).count()
     }
@@ -129,8 +129,8 @@ impl Caller {
             .under_way
             .values_mut()
             .map(|under_way| &mut under_way.call);
-        let calls = under_way.chain(&mut self.waiting);
-        for call in calls.filter(|call| call.service == service) {
+        let requests = under_way.chain(&mut self.waiting);
+        for call in requests.filter(|call| call.service == service) {
             call.tried.retain(|tried| *tried != *id);
         }
     }
@@ -172,11 +172,15 @@ impl World {
         match action {
             CallerAction::Call => {
                 let is_busy = number == 0 && self.is_busy;
-                let every = if is_busy { BUSY_CALL_EVERY } else { CALL_EVERY };
+                let every = if is_busy {
+                    BUSY_REQUEST_EVERY
+                } else {
+                    REQUEST_EVERY
+                };
                 self.caller_at(number, every, CallerAction::Call);
                 self.call_all(number)?;
             }
-            CallerAction::Answered(call) => self.call_ended(number, call)?,
+            CallerAction::Answered(call) => self.request_ended(number, call)?,
             CallerAction::Open => self.connect_to_replica(number)?,
             CallerAction::Look => self.look(number)?,
             CallerAction::Report => {
@@ -289,7 +293,7 @@ impl World {
             let misreads =
                 self.setup.planted == Some(Planted::KeepsOldRoute) || self.tampers_with_views();
             if misreads && let Some(Ask::Subscribe(subscribe)) = &mut request.kind {
-                subscribe.takes_deltas = false;
+                subscribe.accepts_deltas = false;
             }
             if let Some(Ask::Ack(ack)) = &request.kind {
                 self.counts.acks += 1;

@@ -43,11 +43,11 @@ pub(crate) struct Counts {
     pub(crate) stops: u64,
     pub(crate) flows: u64,
     pub(crate) acks: u64,
-    pub(crate) calls: u64,
+    pub(crate) requests: u64,
     pub(crate) waits: u64,
-    pub(crate) calls_lost: u64,
+    pub(crate) requests_lost: u64,
     /// Calls that an instance answered with an error, and that were not retried.
-    pub(crate) calls_failed: u64,
+    pub(crate) requests_failed: u64,
     pub(crate) repeats: u64,
     /// Instances or releases that failed calls or were slow.
     pub(crate) ailments: u64,
@@ -111,10 +111,10 @@ impl Counts {
         self.stops += other.stops;
         self.flows += other.flows;
         self.acks += other.acks;
-        self.calls += other.calls;
+        self.requests += other.requests;
         self.waits += other.waits;
-        self.calls_lost += other.calls_lost;
-        self.calls_failed += other.calls_failed;
+        self.requests_lost += other.requests_lost;
+        self.requests_failed += other.requests_failed;
         self.repeats += other.repeats;
         self.ailments += other.ailments;
         self.switches += other.switches;

@@ -19,7 +19,7 @@ pub(crate) fn check(
 ) -> Result<(), &'static str> {
     // The abort of a rollout also takes back those of its services that have had a later rollout.
     let steered = match command {
-        Command::SteerRollout(asked) => Some(&asked.service),
+        Command::UpdateRollout(asked) => Some(&asked.service),
         _ => None,
     };
     for new in now.services() {

@@ -57,7 +57,7 @@ pub(crate) struct Instance {
     pub(crate) replicas: u64,
     /// The replica that it uses.
     pub(crate) replica: u64,
-    calls: u64,
+    requests: u64,
     /// The call that it waits for, and the deadline.
     waits: Option<(u64, u64)>,
     /// The other instances that its call registers.
@@ -107,7 +107,7 @@ impl Instance {
             starting: chance.per_mille(300),
             replicas,
             replica: chance.between(1, replicas),
-            calls: 0,
+            requests: 0,
             waits: None,
             company: Company::new(),
             asked_after: 0,
@@ -317,9 +317,9 @@ impl Instance {
     }
 
     fn ask(&mut self, deadline: u64, request: Request, out: &mut Outbox) {
-        self.calls += 1;
-        self.waits = Some((self.calls, deadline));
-        out.call(self.node(), self.replica, self.calls, request);
+        self.requests += 1;
+        self.waits = Some((self.requests, deadline));
+        out.call(self.node(), self.replica, self.requests, request);
     }
 
     fn stream_broke(&mut self, out: &mut Outbox) {

@@ -69,7 +69,7 @@ const SEGMENT_BYTES: usize = 8 << 10;
 pub(crate) struct Setup {
     pub(crate) seed: u64,
     pub(crate) founders: BTreeMap<u64, Member>,
-    pub(crate) snapshot_every: u64,
+    pub(crate) snapshot_count: u64,
     pub(crate) trailing_entries: u64,
     pub(crate) leases: LeaseSettings,
     pub(crate) planted: Option<Planted>,
@@ -220,7 +220,7 @@ impl Host {
         let incarnation = id * 1_000_000 + life;
         let config = ReplicaConfig {
             election_ticks: ELECTION_TICKS,
-            snapshot_every: setup.snapshot_every,
+            snapshot_count: setup.snapshot_count,
             trailing_entries: setup.trailing_entries,
             ..ReplicaConfig::new(identity, incarnation)
         };

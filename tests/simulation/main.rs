@@ -18,7 +18,6 @@
 
 mod blocked_disks;
 mod callers;
-mod calls;
 mod chance;
 mod connections;
 mod counts;
@@ -42,6 +41,7 @@ mod planted;
 mod planted_bugs;
 mod policies;
 mod registry_rules;
+mod requests;
 mod rolling;
 mod rollouts;
 mod run;

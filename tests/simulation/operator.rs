@@ -27,7 +27,7 @@ const DISK_ID_FIRST: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct Operator {
     job: Option<Job>,
-    calls: u64,
+    requests: u64,
     disks: u64,
 }
 
@@ -185,7 +185,7 @@ impl World {
         let voters = &members.roles.voters;
         let to = voters[self.chance.index(voters.len())];
         self.counts.transfers += 1;
-        self.operator.calls += 1;
+        self.operator.requests += 1;
         self.call(Request::Transfer(to));
     }
 
@@ -263,7 +263,7 @@ impl World {
 
     fn ask(&mut self) {
         let until = self.now + TIMEOUT;
-        self.operator.calls += 1;
+        self.operator.requests += 1;
         let Some(job) = &mut self.operator.job else {
             return;
         };
@@ -271,13 +271,13 @@ impl World {
         job.has_unknown_outcome |= job.deadline > 0;
         job.attempts += 1;
         job.deadline = until;
-        job.call = self.operator.calls;
+        job.call = self.operator.requests;
         let change = job.change.clone();
         self.call(Request::Change { change, until });
     }
 
     fn call(&mut self, request: Request) {
-        let id = self.operator.calls;
+        let id = self.operator.requests;
         let to = Node::Replica(self.chance.between(1, self.replicas()));
         let path = vec![Node::Operator];
         let call = Packet::Call(Call { id, path, request });

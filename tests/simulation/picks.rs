@@ -8,10 +8,10 @@ use trimtab_proto::v1::{View, WatchResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_tests::simulated_caller::Picked;
 
-use crate::calls::{Call, Tie};
 use crate::expected::{Carrying, Expected, Member, expect};
 use crate::lost_registry;
 use crate::planted::Planted;
+use crate::requests::{Call, Tie};
 use crate::vanished_instances::{Missed, still_held};
 use crate::world::{SERVICES, World};
 
@@ -36,7 +36,7 @@ pub(crate) struct Picks {
 #[derive(Debug)]
 struct Run {
     shares: Vec<(String, u32)>,
-    calls: u64,
+    requests: u64,
     of: BTreeMap<String, u64>,
     /// By how many calls a group may differ from its share.
     tolerance: f64,
@@ -80,23 +80,23 @@ impl Picks {
             self.run = Some(Run {
                 tolerance: 2.0 * expected.weights.len().saturating_sub(1).max(1) as f64,
                 shares,
-                calls: 0,
+                requests: 0,
                 of: BTreeMap::new(),
             });
         }
         let Some(run) = &mut self.run else {
             return Ok(());
         };
-        run.calls += 1;
+        run.requests += 1;
         *run.of.entry(group.to_owned()).or_default() += 1;
         let whole: u32 = run.shares.iter().map(|(_, weight)| weight).sum();
         for (name, weight) in &run.shares {
-            let due = run.calls as f64 * f64::from(*weight) / f64::from(whole);
+            let due = run.requests as f64 * f64::from(*weight) / f64::from(whole);
             let had = run.of.get(name).copied().unwrap_or(0) as f64;
             if (had - due).abs() > run.tolerance + 1e-9 {
                 return Err(format!(
                     "{name} had {had} of {} calls, its share is {due} ({:?})",
-                    run.calls, run.shares
+                    run.requests, run.shares
                 ));
             }
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
-use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
+use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
@@ -25,7 +25,7 @@ use crate::world::{Event, GROUPS, SERVICES, World};
 /// The time between two reports, in milliseconds.
 const REPORT_EVERY: u64 = 200;
 /// The calls to a service in one report. They are enough for the proof of a short bake.
-const CALLS_PER_REPORT: u64 = 500;
+const REQUESTS_PER_REPORT: u64 = 500;
 /// The calls of each release that fail in an outage of a shared dependency.
 const OUTAGE_PERCENT: u64 = 4;
 /// How long the rollouts may take to reach an answer after the last failure, in milliseconds.
@@ -49,8 +49,8 @@ fn release(service: &str, group: &str) -> Release {
     (service, GroupName::parse(group).expect("a name"))
 }
 
-fn calls_per_report(weight: u32) -> u64 {
-    CALLS_PER_REPORT * u64::from(weight) / u64::from(WHOLE)
+fn requests_per_report(weight: u32) -> u64 {
+    REQUESTS_PER_REPORT * u64::from(weight) / u64::from(WHOLE)
 }
 
 impl World {
@@ -64,7 +64,7 @@ impl World {
             }
         }
         self.ledger.rollouts.has_incidents = self.chance.per_mille(300);
-        self.at(self.now, Event::ReportCalls);
+        self.at(self.now, Event::ReportRequests);
         // A step back needs a baseline.
         let has_incidents = self.ledger.rollouts.has_incidents;
         let first = self.now.max(u64::from(has_incidents) * BASELINE_MS);
@@ -72,8 +72,8 @@ impl World {
     }
 
     /// Reports calls to one replica. They follow the weights that this replica knows.
-    pub(crate) fn report_calls(&mut self) {
-        self.at(self.now + REPORT_EVERY, Event::ReportCalls);
+    pub(crate) fn report_requests(&mut self) {
+        self.at(self.now + REPORT_EVERY, Event::ReportRequests);
         let may_begin = self.ledger.rollouts.has_incidents && self.now > BASELINE_MS;
         if may_begin && !self.healed && self.chance.per_mille(10) {
             self.begin_incident();
@@ -93,30 +93,30 @@ impl World {
         let newest = self.ledger.registry().clone();
         self.ledger
             .rollouts
-            .note_missed_calls(host.replica().registry(), &newest);
+            .note_missed_requests(host.replica().registry(), &newest);
         let mut loads = Vec::new();
         for service in host.replica().registry().services() {
             let routes = service.route().into_iter();
             for (group, weight) in routes.flat_map(|route| route.weights.iter()) {
-                let calls = calls_per_report(weight);
+                let requests = requests_per_report(weight);
                 let release = (service.name().clone(), group.clone());
                 let failing = self.ledger.rollouts.failing(&release);
-                let made = self.ledger.rollouts.calls.entry(release).or_default();
+                let made = self.ledger.rollouts.requests.entry(release).or_default();
                 // The total is rounded, because 4% of the few calls in one report would be 0.
-                let errors_in = |calls| calls * (failing + shared).min(100) / 100;
-                let errors = errors_in(made.all + calls) - errors_in(made.all);
-                made.all += calls;
-                made.healthy += if failing == 0 { calls } else { 0 };
+                let errors_in = |requests| requests * (failing + shared).min(100) / 100;
+                let errors = errors_in(made.all + requests) - errors_in(made.all);
+                made.all += requests;
+                made.healthy += if failing == 0 { requests } else { 0 };
                 let subject = Subject {
                     service: service.name().clone(),
                     is_by_name: false,
                     called: Some(group.clone()),
                     instance: None,
                 };
-                loads.push((subject, load(calls, errors)));
+                loads.push((subject, load(requests, errors)));
             }
         }
-        host.count_calls(loads);
+        host.count_requests(loads);
     }
 
     /// All releases fail some calls for a while. Or a canary begins to fail, also after it has
@@ -187,9 +187,9 @@ pub(crate) fn baseline() -> History {
     for at_ms in [0, BASELINE_MS] {
         let totals = LoadTotals {
             group: GROUPS[0].to_owned(),
-            totals: Some(CallTotals {
-                calls: at_ms / REPORT_EVERY * CALLS_PER_REPORT,
-                ..CallTotals::default()
+            totals: Some(RequestTotals {
+                requests: at_ms / REPORT_EVERY * REQUESTS_PER_REPORT,
+                ..RequestTotals::default()
             }),
             ..LoadTotals::default()
         };
@@ -212,13 +212,13 @@ pub(crate) fn baseline() -> History {
     history
 }
 
-fn load(calls: u64, errors: u64) -> Load {
-    let latencies = Latencies::from_counts(&[0, 0, calls as u32]);
+fn load(requests: u64, errors: u64) -> Load {
+    let latencies = Latencies::from_counts(&[0, 0, requests as u32]);
     Load {
-        calls,
+        requests,
         errors,
         latencies: latencies.expect("few buckets"),
-        last_call_age: Some(Duration::ZERO),
+        last_request_age: Some(Duration::ZERO),
         ..Load::default()
     }
 }

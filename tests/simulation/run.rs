@@ -136,8 +136,8 @@ fn check_callers(world: &World) -> Result<(), String> {
                 ));
             }
         }
-        let (waiting, under_way) = caller.open_calls();
-        let stuck = caller.stuck_calls();
+        let (waiting, under_way) = caller.in_flight();
+        let stuck = caller.stuck_requests();
         if stuck > 0 {
             return Err(format!("{stuck} calls of caller {number} still wait"));
         }

@@ -34,7 +34,7 @@ pub(crate) struct Script {
     number: usize,
     pub(crate) replicas: u64,
     services: Vec<ServiceName>,
-    calls: u64,
+    requests: u64,
     known: Vec<RouteRead>,
     /// The newest revision in the answers that it received.
     newest: u64,
@@ -76,7 +76,7 @@ impl Script {
             number,
             replicas,
             services: services.to_vec(),
-            calls: 0,
+            requests: 0,
             known: Vec::new(),
             newest: 0,
             under_way: None,
@@ -130,15 +130,15 @@ impl Script {
         if following.ask_at > now {
             return;
         }
-        self.calls += 1;
-        following.call = self.calls;
+        self.requests += 1;
+        following.call = self.requests;
         following.ask_at = now + ACKS_TIMEOUT;
         let request = Request::Acks {
             services: following.services.clone(),
             revision: following.revision,
         };
         let to = chance.between(1, self.replicas);
-        out.call(Node::Script(self.number), to, self.calls, request);
+        out.call(Node::Script(self.number), to, self.requests, request);
     }
 
     fn told_acks(&mut self, now: u64, call: u64, is_complete: bool) {
@@ -237,12 +237,12 @@ impl Script {
             return self.finish(moment, None);
         }
         waiting.attempts += 1;
-        self.calls += 1;
-        waiting.call = self.calls;
+        self.requests += 1;
+        waiting.call = self.requests;
         waiting.deadline = now + TIMEOUT;
         let to = chance.between(1, self.replicas);
         let request = waiting.request.clone();
-        out.call(Node::Script(self.number), to, self.calls, request);
+        out.call(Node::Script(self.number), to, self.requests, request);
     }
 
     fn finish(&mut self, moment: u64, answer: Option<Answered>) {
@@ -282,8 +282,8 @@ impl Script {
     }
 
     fn change(&mut self, now: u64, chance: &mut Chance) -> Change {
-        self.calls += 1;
-        let id = format!("{}-{}", self.number, self.calls);
+        self.requests += 1;
+        let id = format!("{}-{}", self.number, self.requests);
         Change {
             author: Author::default(),
             reason: Reason::default(),

@@ -50,7 +50,7 @@ impl Trace {
             Event::Operator => self.add(16),
             Event::Gone { from, to } => self.all(&[17, *from, *to]),
             Event::Roll => self.add(18),
-            Event::ReportCalls => self.add(19),
+            Event::ReportRequests => self.add(19),
             Event::RequestRollout => self.add(20),
         }
     }

@@ -40,7 +40,7 @@ fn is_in_use(view: Option<&ServiceView>, group: &GroupName) -> bool {
 }
 
 /// Whether the view lets the group get calls, at least as a fallback.
-fn may_get_calls(view: &ServiceView, group: &GroupName) -> bool {
+fn may_get_requests(view: &ServiceView, group: &GroupName) -> bool {
     let is_rolled_back = (view.groups).contains(&(group.clone(), GroupState::RolledBack));
     let has_fallback = view.route.policy.fallback != FallbackPolicy::None;
     !is_rolled_back && (has_fallback || view.route.weights.get(group) > 0)
@@ -94,7 +94,7 @@ impl World {
         }
         let current = self.ledger.view_at(&name, used);
         let dropped = instances(current)
-            .filter(|instance| current.is_some_and(|view| may_get_calls(view, instance.group())))
+            .filter(|instance| current.is_some_and(|view| may_get_requests(view, instance.group())))
             .filter(|instance| {
                 instance.status() == Status::Ready && !has(next, instance.id().as_ref())
             })

@@ -99,7 +99,7 @@ pub(crate) enum Event {
     /// A step of a rolling update.
     Roll,
     /// Calls are reported, for the analysis of rollouts.
-    ReportCalls,
+    ReportRequests,
     /// An operator's request about a rollout.
     RequestRollout,
 }
@@ -158,7 +158,7 @@ impl World {
         let setup = Setup {
             seed,
             founders,
-            snapshot_every: chance.between(5, 60),
+            snapshot_count: chance.between(5, 60),
             trailing_entries: chance.between(0, 12),
             leases: LeaseSettings {
                 mass_expiry_hold: Duration::from_millis(chance.between(2_000, 6_000)),
@@ -398,8 +398,8 @@ impl World {
                 self.roll();
                 Ok(())
             }
-            Event::ReportCalls => {
-                self.report_calls();
+            Event::ReportRequests => {
+                self.report_requests();
                 Ok(())
             }
             Event::RequestRollout => {

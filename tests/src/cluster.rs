@@ -88,7 +88,7 @@ impl Cluster {
         arguments.push(format!("--listen={}", self.address(id)));
         arguments.push(format!("--xds={}", unused_address()));
         if self.harness.certificates.is_some() {
-            arguments.push(format!("--audit={}", self.audit_file(id).display()));
+            arguments.push(format!("--audit-log={}", self.audit_file(id).display()));
         }
         let addresses = self.harness.addresses.iter();
         Config {

@@ -171,7 +171,7 @@ impl Harness {
         if let Some(certificates) = &self.certificates {
             let own = certificates.of(&format!("replica/{id}"));
             arguments.push(format!("--tls={}", own.display()));
-            arguments.push("--deploying-sources=deploying".to_owned());
+            arguments.push("--deployer-sources=deploying".to_owned());
         }
         arguments.extend_from_slice(&self.flags);
         arguments

@@ -42,7 +42,7 @@ pub enum Behaviour {
 #[derive(Debug, Default)]
 struct State {
     behaviour: watch::Sender<Behaviour>,
-    calls: AtomicU64,
+    requests: AtomicU64,
     in_flight: AtomicU64,
     metadata: Mutex<MetadataMap>,
     shutdown: Notify,
@@ -108,8 +108,8 @@ impl Instance {
     }
 
     /// The number of calls that the instance has received.
-    pub fn calls(&self) -> u64 {
-        self.state.calls.load(Ordering::SeqCst)
+    pub fn requests(&self) -> u64 {
+        self.state.requests.load(Ordering::SeqCst)
     }
 
     /// The number of calls to which the instance has not responded yet.
@@ -141,8 +141,8 @@ impl Instance {
 }
 
 /// The number of calls that these instances have received together.
-pub fn calls(instances: &[Instance]) -> u64 {
-    instances.iter().map(Instance::calls).sum()
+pub fn requests(instances: &[Instance]) -> u64 {
+    instances.iter().map(Instance::requests).sum()
 }
 
 #[tonic::async_trait]
@@ -154,7 +154,7 @@ impl Catalog for Service {
         let state = &self.state;
         *state.metadata.lock() = request.metadata().clone();
         state.in_flight.fetch_add(1, Ordering::SeqCst);
-        state.calls.fetch_add(1, Ordering::SeqCst);
+        state.requests.fetch_add(1, Ordering::SeqCst);
         let mut behaviour = state.behaviour.subscribe();
         let now = behaviour.wait_for(|now| *now != Behaviour::Hangs).await;
         let now = now.map(|now| *now).unwrap_or_default();

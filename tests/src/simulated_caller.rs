@@ -23,12 +23,12 @@ use trimtab_client_core::watch::subscriptions::{
 };
 use trimtab_proto::v1 as wire;
 
-mod calls;
 mod connection;
+mod requests;
 
-pub use calls::{Attempts, Outcome, Picked};
 pub use connection::ConnectionCommand;
 use connection::{QueuedCommands, SimulatedConnection, take_commands};
+pub use requests::{Attempts, Outcome, Picked};
 
 /// A process that calls services.
 #[derive(Debug)]

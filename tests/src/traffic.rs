@@ -73,12 +73,12 @@ impl Traffic {
         Duration::from_micros(self.counts.slowest_micros.swap(0, Ordering::SeqCst))
     }
 
-    /// Waits until `calls` more calls have ended.
+    /// Waits until `requests` more calls have ended.
     ///
     /// # Panics
     /// When the calls do not end in time.
-    pub async fn goes_on(&self, calls: u64) {
-        let enough = self.ended() + calls;
+    pub async fn goes_on(&self, requests: u64) {
+        let enough = self.ended() + requests;
         let ended = async || self.ended();
         eventually("more calls", ended, |ended| *ended >= enough).await;
     }
@@ -111,10 +111,10 @@ impl Traffic {
     /// # Panics
     /// When a call failed.
     pub async fn end_without_failure(self) {
-        let (calls, failures) = self.end().await;
+        let (requests, failures) = self.end().await;
         assert!(
             failures.is_empty(),
-            "some of {calls} calls failed: {failures:#?}"
+            "some of {requests} calls failed: {failures:#?}"
         );
     }
 }

@@ -37,7 +37,7 @@ pub struct AcceptOptions {
     /// Whether clients without a certificate are accepted.
     pub allow_anonymous: bool,
     /// Whether connections without TLS are accepted.
-    pub allow_plain_text: bool,
+    pub allow_plaintext: bool,
 }
 
 /// A client whose certificate was valid, but has expired or was revoked. An [`io::Error`] of
@@ -77,7 +77,7 @@ pub async fn accept(
     }
 
     if first[0] != HANDSHAKE {
-        if options.allow_plain_text {
+        if options.allow_plaintext {
             return Ok((Either::Right(stream), None));
         }
 

@@ -134,12 +134,12 @@ pub struct Connector {
     http: HttpConnector,
     credentials: Credentials,
     expected: Expected,
-    allow_plain_text: bool,
+    allow_plaintext: bool,
 }
 
 impl Connector {
-    /// `allow_plain_text`: connects without TLS if the server does not speak TLS.
-    pub fn new(credentials: Credentials, expected: Expected, allow_plain_text: bool) -> Connector {
+    /// `allow_plaintext`: connects without TLS if the server does not speak TLS.
+    pub fn new(credentials: Credentials, expected: Expected, allow_plaintext: bool) -> Connector {
         let mut http = HttpConnector::new();
         // With Nagle's algorithm, each handshake takes 40 ms longer.
         http.set_nodelay(true);
@@ -147,7 +147,7 @@ impl Connector {
             http,
             credentials,
             expected,
-            allow_plain_text,
+            allow_plaintext,
         }
     }
 }
@@ -167,14 +167,14 @@ impl Service<Uri> for Connector {
         let mut fallback = self.http.clone();
         let credentials = self.credentials.clone();
         let expected = self.expected.clone();
-        let allow_plain_text = self.allow_plain_text;
+        let allow_plaintext = self.allow_plaintext;
 
         Box::pin(async move {
             let host = uri.host().unwrap_or_default();
             let stream = tcp.await?.into_inner();
             let stream = match connect(stream, host, &credentials, expected).await {
                 Ok(stream) => Either::Left(stream),
-                Err(error) if allow_plain_text && speaks_no_tls(&error) => {
+                Err(error) if allow_plaintext && speaks_no_tls(&error) => {
                     Either::Right(fallback.call(uri).await?.into_inner())
                 }
                 Err(error) => return Err(error.into()),

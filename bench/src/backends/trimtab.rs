@@ -148,7 +148,7 @@ impl Backend for Trimtab {
         let status = client.status(StatusRequest::default()).await;
         let status = status.map_err(Error::call("getting the status"))?;
         let status = status.into_inner();
-        let id = status.answered_by;
+        let id = status.served_by;
         let replica = status.replicas.iter().find(|replica| replica.id == id);
         Ok(Status {
             is_leader: status.leader_id == id,

@@ -32,7 +32,7 @@ const MEASURED_PERIODS: u64 = 24;
 
 const GROUPS: [&str; 2] = ["v1", "v2"];
 const PER_GROUP: u64 = 10;
-const CALLS_PER_INSTANCE: u64 = 100;
+const REQUESTS_PER_INSTANCE: u64 = 100;
 
 type Setup<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -57,7 +57,7 @@ fn measure(services: usize) -> Setup<Duration> {
             &service_name("long-windows", number).parse()?,
         )?;
     }
-    let calls = calls_of_period()?;
+    let requests = requests_of_period()?;
 
     let mut last_minutes = LastMinutes::default();
     let mut added = Duration::ZERO;
@@ -66,18 +66,22 @@ fn measure(services: usize) -> Setup<Duration> {
         let began = thread_cpu();
         last_minutes.expire(now_ms);
         for service in registry.services() {
-            last_minutes.add(service.name().as_str(), now_ms - PERIOD_MS..now_ms, &calls);
+            last_minutes.add(
+                service.name().as_str(),
+                now_ms - PERIOD_MS..now_ms,
+                &requests,
+            );
         }
         last_minutes.follow_switches(&registry, now_ms);
         if period <= FILLING_PERIODS {
             continue;
         }
 
-        evaluate(&registry, &calls, Some(&last_minutes), now_ms);
+        evaluate(&registry, &requests, Some(&last_minutes), now_ms);
         let with = thread_cpu().saturating_sub(began);
 
         let began = thread_cpu();
-        evaluate(&registry, &calls, None, now_ms);
+        evaluate(&registry, &requests, None, now_ms);
         let without = thread_cpu().saturating_sub(began);
         added += with.saturating_sub(without);
     }
@@ -92,8 +96,9 @@ fn evaluate(
 ) {
     for service in registry.services() {
         let Some(view) = service.view() else { continue };
-        let long =
-            last_minutes.map_or_else(LongWindows::default, |calls| calls.windows(service, now_ms));
+        let long = last_minutes.map_or_else(LongWindows::default, |requests| {
+            requests.windows(service, now_ms)
+        });
         let evidence = Evidence {
             view: &view,
             recent,
@@ -107,28 +112,28 @@ fn evaluate(
 
 /// Each instance fails 2% of its calls. That raises no alarm, but it is enough for the windows to
 /// look at each instance, which is most of their work.
-fn calls_of_period() -> Setup<ServiceLoad> {
+fn requests_of_period() -> Setup<ServiceLoad> {
     let mut load = Load {
-        calls: CALLS_PER_INSTANCE,
-        errors: CALLS_PER_INSTANCE / 50,
+        requests: REQUESTS_PER_INSTANCE,
+        errors: REQUESTS_PER_INSTANCE / 50,
         ..Load::default()
     };
     for millis in 0..load.successes() {
         load.latencies.count(Duration::from_millis(5 + millis));
     }
 
-    let mut calls = ServiceLoad::default();
+    let mut requests = ServiceLoad::default();
     for name in GROUPS {
         let group: GroupName = name.parse()?;
         for number in 0..PER_GROUP {
-            let instances = calls.instances.entry(group.clone()).or_default();
+            let instances = requests.instances.entry(group.clone()).or_default();
             instances.insert(instance_id(name, number)?, load);
 
-            let sum = calls.groups.entry(Some(group.clone())).or_default();
+            let sum = requests.groups.entry(Some(group.clone())).or_default();
             *sum = sum.merge(load);
         }
     }
-    Ok(calls)
+    Ok(requests)
 }
 
 fn instance_id(group: &str, number: u64) -> Setup<InstanceId> {

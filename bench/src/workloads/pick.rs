@@ -1,9 +1,9 @@
 //! Measures the CPU time of a pick, of a call through the balancer, and of a call over a tonic
 //! channel or with reqwest. The server also runs in this process.
 
-mod calls;
 mod endpoints;
-mod http_calls;
+mod http_requests;
+mod requests;
 mod rules;
 
 use std::hint::black_box;
@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use self::calls::Calls;
 use self::endpoints::Endpoints;
-use self::http_calls::HttpCalls;
+use self::http_requests::HttpRequests;
+use self::requests::Requests;
 use super::Trial;
 use crate::error::{Error, Result};
 
 pub(crate) const FEW: &str = "10 endpoints";
 pub(crate) const MANY: &str = "1000 endpoints";
 pub(crate) const TIME: &str = "least loaded, ns";
-pub(crate) const PART_OF_CALL: &str = "least loaded, % of a single call";
-pub(crate) const RULES_PART_OF_CALL: &str = "16 rules, % of a single call";
+pub(crate) const PART_OF_REQUEST: &str = "least loaded, % of a single call";
+pub(crate) const RULES_PART_OF_REQUEST: &str = "16 rules, % of a single call";
 /// CPU time of the caller for a call over a tonic channel.
 pub(crate) const CHANNEL: &str = "tonic channel, us";
 /// CPU time of the caller for an HTTP call with reqwest alone.
@@ -36,7 +36,7 @@ const PICKS_PER_ROUND: usize = 4_000;
 const IN_FLIGHT: [u64; 2] = [1, 64];
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
-    let rounds = trial.profile.call_rounds;
+    let rounds = trial.profile.request_rounds;
     // `measure` blocks on its own runtime. An async task must not do that.
     let measured = tokio::task::spawn_blocking(move || measure(rounds)).await;
     for (case, metric, value) in measured.map_err(Error::other("measuring picks"))?? {
@@ -52,10 +52,10 @@ type Timer = Box<dyn FnMut() -> f64>;
 
 fn measure(rounds: usize) -> Result<Measured> {
     let mut measured = Measured::new();
-    let calls = Calls::start()?;
+    let requests = Requests::start()?;
     let mut call = f64::INFINITY;
     for in_flight in IN_FLIGHT {
-        let [channel, balancer, in_rollout] = calls.compare(in_flight, rounds)?;
+        let [channel, balancer, in_rollout] = requests.compare(in_flight, rounds)?;
         let case = format!("a call, {in_flight} in flight");
         measured.push((case.clone(), CHANNEL, channel / 1e3));
         measured.push((case.clone(), BALANCER, balancer / 1e3));
@@ -65,9 +65,9 @@ fn measure(rounds: usize) -> Result<Measured> {
         }
     }
 
-    let http_calls = HttpCalls::start()?;
+    let http_requests = HttpRequests::start()?;
     for in_flight in IN_FLIGHT {
-        let [reqwest, balancer] = http_calls.compare(in_flight, rounds)?;
+        let [reqwest, balancer] = http_requests.compare(in_flight, rounds)?;
         let case = format!("an HTTP call, {in_flight} in flight");
         measured.push((case.clone(), REQWEST, reqwest / 1e3));
         measured.push((case, BALANCER, balancer / 1e3));
@@ -85,8 +85,8 @@ fn measure(rounds: usize) -> Result<Measured> {
     let rows = [
         (FEW, TIME, among_few),
         (MANY, TIME, among_many),
-        (MANY, PART_OF_CALL, among_many * 100.0 / call),
-        (MANY, RULES_PART_OF_CALL, with_rules * 100.0 / call),
+        (MANY, PART_OF_REQUEST, among_many * 100.0 / call),
+        (MANY, RULES_PART_OF_REQUEST, with_rules * 100.0 / call),
     ];
     measured.extend(rows.map(|(case, metric, value)| (case.to_owned(), metric, value)));
     Ok(measured)

@@ -142,7 +142,7 @@ async fn is_judged(client: &mut RolloutsClient<Channel>, service: &str) -> Resul
         return Err(Error::Other(message));
     }
     let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
-    Ok(analyses.any(|analysis| analysis.canary_calls > 0))
+    Ok(analyses.any(|analysis| analysis.canary_requests > 0))
 }
 
 /// The CPU time of the leader during `duration`, in percent of a core.

@@ -13,18 +13,18 @@ use crate::error::CliError;
 use crate::output::format::{author, format_age};
 use crate::output::table::{PLAIN, wrapped};
 
-mod callers;
+mod clients;
 
 pub(crate) const EXAMPLES: &str = "\
 An identity is what a certificate proves. `trimtab cert show` prints it. For a certificate of
 `trimtab cert`, its role is enough.
 
-`auth callers` lists each connected process and its client version. A process without TLS stays in
-the list for a day after it disconnected. When `--plain-text` shows no process, start the replicas
-without --allow-plain-text.
+`auth clients` lists each connected process and its client version. A process without TLS stays in
+the list for a day after it disconnected. When `--plaintext` shows no process, start the replicas
+without --allow-plaintext.
 
 Examples:
-  trimtab auth callers --plain-text
+  trimtab auth clients --plaintext
   trimtab auth revoke service/cart --reason 'its key was stolen'
   trimtab auth revoke spiffe://corp/ns/shop/sa/cart
   trimtab auth revoked
@@ -39,7 +39,7 @@ pub(crate) struct AuthArgs {
 #[derive(Debug, Subcommand)]
 enum Verb {
     /// List the connected clients: identity, role, and end of the certificate
-    Callers(callers::CallersArgs),
+    Clients(clients::ClientsArgs),
     /// Close all connections of an identity, refuse new ones, and remove its instances
     Revoke(RevokeArgs),
     /// Accept a revoked identity again
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliErr
     match &args.verb {
         Verb::Revoke(RevokeArgs { args, force }) => revoke(args, *force, context).await,
         Verb::Restore(args) => restore(args, context).await,
-        Verb::Callers(args) => callers::run(args, context).await,
+        Verb::Clients(args) => clients::run(args, context).await,
         Verb::Revoked => {
             let revoked = context.admin.revoked().await?;
             context
@@ -134,8 +134,8 @@ fn revocation_warnings(
     if ended.changed && ended.connections == 0 && ended.instance_count == 0 {
         warnings.push(format!("no client with this identity was connected, and it had registered no instance. If it is misspelled: trimtab auth restore {identity}"));
     }
-    if replicas.iter().any(|replica| replica.accepts_plain_text) {
-        warnings.push("the owner can still connect without TLS, and then has all rights. To end that, restart all replicas without --allow-plain-text".to_owned());
+    if replicas.iter().any(|replica| replica.accepts_plaintext) {
+        warnings.push("the owner can still connect without TLS, and then has all rights. To end that, restart all replicas without --allow-plaintext".to_owned());
     }
     if ended.is_replica {
         warnings.push("clients that start from now on still take the owner for a replica, until its certificate ends. Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace the CA".to_owned());

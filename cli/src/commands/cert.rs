@@ -137,15 +137,15 @@ struct Described {
     /// The built-in role of the identity. `None` if the replicas need a --role-mapping for this
     /// identity.
     role: Option<String>,
-    ends: String,
+    expires_at: String,
     expired: bool,
     /// The start of the validity. It is set only if the certificate is not valid yet.
     #[serde(skip_serializing_if = "Option::is_none")]
-    begins: Option<String>,
+    valid_from: Option<String>,
     /// The number of CAs that the directory trusts.
-    cas: usize,
+    ca_count: usize,
     /// The end of the CA that has signed the certificate.
-    ca_ends: String,
+    ca_expires_at: String,
 }
 
 pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
@@ -216,7 +216,7 @@ fn check_replacement(
             "{directory}/{CA_FILE} does not have the CA of {}, so others may refuse the certificate",
             args.ca.display()
         );
-        return Err(CliError::new(ErrorReason::Refused, message)
+        return Err(CliError::new(ErrorReason::Rejected, message)
             .hint("name the right CA with --ca, or first add it to all ca.crt: docs/guides/certificates.md"));
     }
 
@@ -232,7 +232,7 @@ fn check_replacement(
     {
         let message = format!("{directory} has the certificate of {}", previous.identity());
         return Err(
-            CliError::new(ErrorReason::Refused, message).hint("name another directory with --out")
+            CliError::new(ErrorReason::Rejected, message).hint("name another directory with --out")
         );
     }
 
@@ -272,7 +272,7 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
         );
         for certificate in written {
             let role = certificate.role.as_deref().unwrap_or_default();
-            text.push_str(&format!("{}: {role}, until {}\n", certificate.directory, certificate.ends));
+            text.push_str(&format!("{}: {role}, until {}\n", certificate.directory, certificate.expires_at));
         }
         let yours = written.last().map_or("", |certificate| &certificate.directory);
         text + &format!(
@@ -312,17 +312,17 @@ fn show(directory: &Path, output: Output) -> Result<(), CliError> {
             None => "none, unless the replicas have a --role-mapping for it".to_owned(),
         };
         let expired = if described.expired { " (EXPIRED)" } else { "" };
-        let begins = match &described.begins {
+        let begins = match &described.valid_from {
             Some(begins) => format!("begins     {begins} (NOT VALID YET)\n"),
             None => String::new(),
         };
-        let cas = match described.cas {
+        let cas = match described.ca_count {
             1 => "1 CA, ends".to_owned(),
             cas => format!("{cas} CAs, its own ends"),
         };
         format!(
             "directory  {}\nidentity   {}\nrole       {role}\n{begins}ends       {}{expired}\ntrusts     {cas} {}\n",
-            described.directory, described.identity, described.ends, described.ca_ends
+            described.directory, described.identity, described.expires_at, described.ca_expires_at
         )
     })
 }
@@ -339,12 +339,12 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
         directory: directory.display().to_string(),
         identity: certificate.identity.to_string(),
         role: role.map(|role| role.to_string()),
-        ends: format_time(certificate.not_after),
+        expires_at: format_time(certificate.not_after),
         expired,
-        begins: (loaded.valid_from() > credentials::now())
+        valid_from: (loaded.valid_from() > credentials::now())
             .then(|| format_time(loaded.valid_from())),
-        cas: loaded.cas(),
-        ca_ends: format_time(loaded.ca_not_after()),
+        ca_count: loaded.cas(),
+        ca_expires_at: format_time(loaded.ca_not_after()),
     })
 }
 

@@ -199,7 +199,11 @@ fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
     let entry = |change: &ClusterChange| {
         let when = format_age(change.at());
         let author = author(uses_tls, &change.identity, &change.actor, &change.reason);
-        wrapped("-", PLAIN, &format!("{}, {when}{author}", change.what))
+        wrapped(
+            "-",
+            PLAIN,
+            &format!("{}, {when}{author}", change.description),
+        )
     };
     changes.iter().map(entry).collect()
 }

@@ -4,11 +4,11 @@
 //! this program, as `serve`, `demo server` and `demo caller`.
 
 mod caller;
-mod calls;
 mod catalog;
 mod faults;
 mod playground;
 mod processes;
+mod requests;
 mod screen;
 mod server;
 mod stdin;
@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use self::calls::SharedCalls;
 use self::processes::Processes;
+use self::requests::SharedRequests;
 use self::screen::Screen;
 use self::story::{Report, Story};
 use crate::args::GlobalArgs;
@@ -37,8 +37,8 @@ time, and no process or file remains. The exit code is 0 only if the story went 
 
 Examples:
   trimtab demo
-  trimtab demo --tls       with certificates for all processes
-  trimtab demo --stay      keep the shop running, to try commands on it";
+  trimtab demo --tls             with certificates for all processes
+  trimtab demo --keep-running    keep the shop running, to try commands on it";
 
 /// The services of the shop. Each calls the next one.
 const FRONTEND: &str = "frontend";
@@ -62,11 +62,11 @@ pub(crate) struct DemoArgs {
 
     /// Start everything and keep it running until Ctrl-C, to try commands
     #[arg(long, conflicts_with = "fast")]
-    stay: bool,
+    keep_running: bool,
 
     /// Calls per second of all callers
     #[arg(long, value_name = "N", default_value_t = RATE, value_parser = clap::value_parser!(u32).range(4..=100_000))]
-    calls_per_second: u32,
+    requests_per_second: u32,
 
     #[command(subcommand)]
     part: Option<Part>,
@@ -101,7 +101,7 @@ pub(crate) async fn run(
     let interrupted = "stopped on request; nothing is left running or behind";
     let demo_result = tokio::select! {
         result = args.show(&mut processes, output) => result,
-        () = stopped => if args.stay {
+        () = stopped => if args.keep_running {
             Ok(None)
         } else {
             Err(CliError::new(ErrorReason::Failed, interrupted))
@@ -133,20 +133,20 @@ impl DemoArgs {
         processes: &mut Processes,
         output: Output,
     ) -> Result<Option<Report>, CliError> {
-        if self.stay {
-            playground::stay(self.calls_per_second, processes, output).await?;
+        if self.keep_running {
+            playground::stay(self.requests_per_second, processes, output).await?;
             return Ok(None);
         }
 
-        let calls = SharedCalls::default();
-        let screen = Screen::open(calls.clone());
+        let requests = SharedRequests::default();
+        let screen = Screen::open(requests.clone());
         let pause = if self.fast { PAUSE_FAST } else { PAUSE };
         let story = Story {
             processes,
             screen: &screen,
-            calls,
+            requests,
             pause,
         };
-        story.tell(self.calls_per_second).await.map(Some)
+        story.tell(self.requests_per_second).await.map(Some)
     }
 }

@@ -23,18 +23,18 @@ with Pods for this name then gets it.
 
 Examples:
   trimtab forget catalog
-  trimtab forget --unused 30d --dry-run       services without instances and callers for 30 days
-  trimtab forget --unused 30d --reason 'old test services'";
+  trimtab forget --unused-for 30d --dry-run   services without instances and callers for 30 days
+  trimtab forget --unused-for 30d --reason 'old test services'";
 
 #[derive(Debug, Args)]
 pub(crate) struct ForgetArgs {
     /// The services
-    #[arg(value_name = "SERVICE", required_unless_present = "unused")]
+    #[arg(value_name = "SERVICE", required_unless_present = "unused_for")]
     services: Vec<String>,
 
     /// All services without instances for this time, and without callers
     #[arg(long, value_name = "DURATION", value_parser = positive_duration, conflicts_with = "services")]
-    unused: Option<Duration>,
+    unused_for: Option<Duration>,
 
     /// Show what would happen, but change nothing
     #[arg(long)]
@@ -51,7 +51,7 @@ struct Report {
 }
 
 pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliError> {
-    let services = match args.unused {
+    let services = match args.unused_for {
         None => args.services.clone(),
         Some(unused) => unused_services(context, unused).await?,
     };

@@ -25,10 +25,10 @@ settings stay as they are.
 Examples:
   trimtab policy catalog
   trimtab policy catalog --balancing round-robin
-  trimtab policy catalog --slow-start 30s --prefer-zone on --subset 50
-  trimtab policy catalog --eject-after 3 --max-ejected 20% --ejection 10s
+  trimtab policy catalog --slow-start 30s --prefer-zone on --subset-size 50
+  trimtab policy catalog --eject-after 3 --max-ejected 20% --ejection-time 10s
   trimtab policy catalog --eject-after off --reason 'the errors are ours' --dry-run
-  trimtab policy catalog --defaults --subset 50     defaults for all other settings
+  trimtab policy catalog --defaults --subset-size 50     defaults for all other settings
   trimtab policy catalog --output json | jq .policy";
 
 #[derive(Debug, Args)]
@@ -61,7 +61,7 @@ struct Settings {
 
     /// How many instances of each group a caller connects to: 1 to 10,000, or all
     #[arg(long, value_name = "N")]
-    subset: Option<Subset>,
+    subset_size: Option<Subset>,
 
     /// Time in which a new instance reaches its share of its group's calls: at most 1h, or off
     #[arg(long, value_name = "DURATION")]
@@ -78,7 +78,7 @@ struct Settings {
     /// How long the first ejection of an instance lasts: 1ms to 1h. Each further one lasts longer
     /// by this time
     #[arg(long, value_name = "DURATION", value_parser = args::positive_duration)]
-    ejection: Option<Duration>,
+    ejection_time: Option<Duration>,
 
     /// Which groups without weight get calls when no group with weight has a ready instance: none,
     /// standby groups, or standby and then dark groups. A group that was rolled back never does
@@ -195,11 +195,11 @@ impl Settings {
         self.defaults
             || self.balancing.is_some()
             || self.prefer_zone.is_some()
-            || self.subset.is_some()
+            || self.subset_size.is_some()
             || self.slow_start.is_some()
             || self.eject_after.is_some()
             || self.max_ejected.is_some()
-            || self.ejection.is_some()
+            || self.ejection_time.is_some()
             || self.fallback.is_some()
     }
 
@@ -219,7 +219,7 @@ impl Settings {
         if let Some(prefer_zone) = self.prefer_zone {
             policy.prefer_zone = prefer_zone == OnOff::On;
         }
-        if let Some(Subset(size)) = self.subset {
+        if let Some(Subset(size)) = self.subset_size {
             policy.subset_size = size;
         }
         if let Some(SlowStart(duration)) = self.slow_start {
@@ -242,7 +242,7 @@ impl Settings {
         if let Some(WholePercent(percent)) = self.max_ejected {
             outliers.max_ejected_percent = percent;
         }
-        if let Some(duration) = self.ejection {
+        if let Some(duration) = self.ejection_time {
             outliers.base_ejection = duration;
         }
         outliers
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn invalid_setting_names_the_valid_ones() {
         for (flags, said) in [
-            (["--subset", "0"], "write a positive number, or all"),
+            (["--subset-size", "0"], "write a positive number, or all"),
             (["--eject-after", "-1"], "write a positive number, or off"),
             (["--max-ejected", "0"], "not a whole percent from 1 to 100"),
             (
@@ -370,7 +370,7 @@ mod tests {
                 ["--slow-start", "soon"],
                 "write for example 500ms, 30s or 2m",
             ),
-            (["--ejection", "0s"], "it must be more than 0"),
+            (["--ejection-time", "0s"], "it must be more than 0"),
             (["--balancing", "random"], "round-robin"),
         ] {
             let flag = format!("{}={}", flags[0], flags[1]);

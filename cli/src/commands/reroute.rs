@@ -75,7 +75,7 @@ enum Outcome {
     /// instances.
     Rerouted { to: Route },
     /// The operator must choose a group.
-    SeveralReady,
+    MultipleReady,
     /// There is no group to switch to.
     NoneReady,
     /// The instances of the route's group may come back.
@@ -118,7 +118,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     match report.services.iter().filter(is_open).count() {
         0 => Ok(()),
         open => Err(CliError::new(
-            ErrorReason::Refused,
+            ErrorReason::Rejected,
             format!("services not changed: {}", format_count(open as u64)),
         )),
     }
@@ -211,7 +211,7 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     let ready: BTreeMap<String, u32> = status
         .groups
         .iter()
-        .filter(|group| can_take_calls(group))
+        .filter(|group| can_take_requests(group))
         .map(|group| (group.name.clone(), group.ready))
         .collect();
 
@@ -242,7 +242,7 @@ fn switch_to_only_ready_group(route: &Route, ready: &BTreeMap<String, u32>) -> O
         return Outcome::NoneReady;
     };
     if groups.next().is_some() {
-        return Outcome::SeveralReady;
+        return Outcome::MultipleReady;
     }
 
     Outcome::Rerouted {
@@ -254,7 +254,7 @@ fn switch_to_only_ready_group(route: &Route, ready: &BTreeMap<String, u32>) -> O
     }
 }
 
-fn can_take_calls(group: &GroupStatus) -> bool {
+fn can_take_requests(group: &GroupStatus) -> bool {
     group.ready > 0
         && matches!(
             group.state(),
@@ -272,7 +272,7 @@ fn text(report: &Report) -> String {
             ready_cell(&rerouted.ready),
             result_cell(&rerouted.result, report.dry_run),
         ]);
-        if rerouted.result == Outcome::SeveralReady {
+        if rerouted.result == Outcome::MultipleReady {
             for group in rerouted.ready.keys() {
                 choices.push_str(&format!("trimtab switch {} {group}\n", rerouted.service));
             }
@@ -298,7 +298,7 @@ fn result_cell(result: &Outcome, dry_run: bool) -> Cell {
             Cell::styled(format!("would be {}", route_line(to)), GOOD)
         }
         Outcome::Rerouted { to } => Cell::styled(format!("now {}", route_line(to)), GOOD),
-        Outcome::SeveralReady => Cell::styled("choose one, see below", NOTICE),
+        Outcome::MultipleReady => Cell::styled("choose one, see below", NOTICE),
         Outcome::NoneReady => Cell::styled("no instance is ready: start some", BAD),
         Outcome::Suspect => Cell::styled("has suspect instances: try again in a minute", NOTICE),
         Outcome::Unchanged => Cell::styled("not changed", BAD),
@@ -355,7 +355,7 @@ mod tests {
         let retiring = [("v40", Retiring), ("v42", Standby)];
         assert_eq!(result(&service(0, 0, &retiring)), to("v42"));
         let several = service(0, 0, &[("v42", Dark), ("v43", Dark)]);
-        assert_eq!(result(&several), Some(Outcome::SeveralReady));
+        assert_eq!(result(&several), Some(Outcome::MultipleReady));
         assert_eq!(result(&service(0, 0, &[])), Some(Outcome::NoneReady));
         let unknown = service(0, 0, &[("v42", GroupState::Unspecified)]);
         assert_eq!(result(&unknown), Some(Outcome::NoneReady));

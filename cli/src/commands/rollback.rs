@@ -7,7 +7,7 @@ use crate::args::{ChangeArgs, service_groups};
 use crate::change;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
-use crate::output::route::{open_calls, route_line};
+use crate::output::route::{in_flight_notes, route_line};
 use crate::replaced;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -85,21 +85,21 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
         Err(error) => error.reason() == ErrorReason::WaitTimeout,
     };
     if is_made && args.change.waits() {
-        warn_of_open_calls(context, &services).await;
+        warn_of_in_flight_requests(context, &services).await;
     }
     result
 }
 
 /// Warns of calls that are still open to groups without weight. The rollback is already made, so
 /// it is no error if the registry does not answer in time.
-async fn warn_of_open_calls(context: &Context, services: &[String]) {
+async fn warn_of_in_flight_requests(context: &Context, services: &[String]) {
     let admin = context
         .for_next_change()
         .admin
         .with_deadline(replaced::ASK_WITHIN);
     for service in services {
         if let Ok(status) = admin.describe(service).await {
-            for note in open_calls(&status) {
+            for note in in_flight_notes(&status) {
                 context.output.warn(&note);
             }
         }

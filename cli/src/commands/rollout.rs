@@ -75,11 +75,11 @@ pub(crate) async fn run(args: &RolloutArgs, context: &Context) -> Result<(), Cli
         Verb::Pause(args) => steer::set_state(args, RolloutAction::Pause, context).await,
         Verb::Resume(args) => steer::set_state(args, RolloutAction::Resume, context).await,
         Verb::Promote { all: false, args } => {
-            steer::move_calls(args, RolloutAction::Promote, context).await
+            steer::move_requests(args, RolloutAction::Promote, context).await
         }
         Verb::Promote { all: true, args } => {
-            steer::move_calls(args, RolloutAction::PromoteAll, context).await
+            steer::move_requests(args, RolloutAction::PromoteAll, context).await
         }
-        Verb::Abort(args) => steer::move_calls(args, RolloutAction::Abort, context).await,
+        Verb::Abort(args) => steer::move_requests(args, RolloutAction::Abort, context).await,
     }
 }

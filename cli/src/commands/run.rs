@@ -146,11 +146,11 @@ struct CheckFlags {
 
     /// Failed checks in a row after which it gets no new calls
     #[arg(long, default_value = "3", value_name = "CHECKS")]
-    unready_after: NonZeroU32,
+    failure_threshold: NonZeroU32,
 
     /// Passed checks in a row after which it gets calls again
     #[arg(long, default_value = "1", value_name = "CHECKS")]
-    ready_after: NonZeroU32,
+    success_threshold: NonZeroU32,
 
     /// Stop the program if no check has passed after this time
     #[arg(long, value_parser = positive_duration, default_value = "1m", value_name = "DURATION")]
@@ -295,8 +295,8 @@ impl RunArgs {
             start_within: self.checks.start_timeout,
             check_interval: self.checks.check_interval,
             thresholds: Thresholds {
-                unready_after: self.checks.unready_after,
-                ready_after: self.checks.ready_after,
+                failure_threshold: self.checks.failure_threshold,
+                success_threshold: self.checks.success_threshold,
             },
             drain_within,
             drain_delay: delay.unwrap_or(DRAIN_DELAY_DEFAULT),

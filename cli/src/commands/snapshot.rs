@@ -85,7 +85,7 @@ fn failure(error: BackupError) -> CliError {
             | BackupError::Storage(StorageError::InUse { .. } | StorageError::NoLog { .. })
     );
     let reason = if is_refusal {
-        ErrorReason::Refused
+        ErrorReason::Rejected
     } else {
         ErrorReason::Failed
     };

@@ -209,7 +209,7 @@ fn problems(sources: &[SourceStatus]) -> String {
     }
 
     for source in sources {
-        for namespace in &source.silent_namespaces {
+        for namespace in &source.stale_namespaces {
             let problem = match namespace.problem.as_str() {
                 "" => "the sync does not watch it",
                 problem => problem,
@@ -245,7 +245,7 @@ fn allowed_table(allowed: &[AllowedNamespace]) -> String {
 /// Formats the age of a source's data. For a source without a stream, the age is only a lower
 /// bound, because a new leader does not know how long the source was silent before.
 fn current_as_of(source: &SourceStatus) -> String {
-    let age = format_seconds(source.silent_for().unwrap_or_default());
+    let age = format_seconds(source.stale_for().unwrap_or_default());
     if source.active.is_empty() {
         format!("{age} ago, or earlier")
     } else {

@@ -132,20 +132,20 @@ fn callers_cell(confirmed: u32, callers: u32) -> Cell {
 
 /// Shows the calls per second, as the console does. Without calls it shows a dash and not 0,
 /// because a caller may report nothing.
-fn rate_cell(calls: u64, window: Option<Duration>) -> Cell {
+fn rate_cell(requests: u64, window: Option<Duration>) -> Cell {
     match window {
-        Some(window) if calls > 0 && !window.is_zero() => {
-            format_rate(calls as f64 / window.as_secs_f64()).into()
+        Some(window) if requests > 0 && !window.is_zero() => {
+            format_rate(requests as f64 / window.as_secs_f64()).into()
         }
         _ => NOTHING.into(),
     }
 }
 
-fn error_cell(calls: u64, errors: u64) -> Cell {
-    if calls == 0 {
+fn error_cell(requests: u64, errors: u64) -> Cell {
+    if requests == 0 {
         return NOTHING.into();
     }
-    let rate = errors as f64 / calls as f64;
+    let rate = errors as f64 / requests as f64;
     let style = match rate {
         rate if rate >= ERROR_RATE_BAD => BAD,
         rate if rate > 0.0 => NOTICE,

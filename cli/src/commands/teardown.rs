@@ -29,20 +29,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// request off, and the command would not know whether the teardown was made.
 const REQUEST_TIME: Duration = Duration::from_millis(2_500);
 
-/// The default of `--quiet` in the registry.
-const QUIET_DEFAULT: Duration = Duration::from_secs(30);
+/// The default of `--idle-for` in the registry.
+const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
 
 pub(crate) const EXAMPLES: &str = "\
 The instances of the group drain, deregister and exit. A rollback to the group is then impossible.
 The command first waits until the group is no longer in use, and returns when the instances are
-gone. Without --timeout, it waits for the group 30s longer than --quiet.
+gone. Without --timeout, it waits for the group 30s longer than --idle-for.
 
 Trimtab does not stop Kubernetes Pods. They get no new calls, and the group stays RETIRING until you
 delete them. The command returns when their calls have ended, and names the Deployment to delete.
 It cannot stop instances of Eureka's API either.
 
 Refused while the group has weight or calls in flight, while a caller has not confirmed the route,
-or if the group was called within --quiet. --force overrules these checks, except the one for
+or if the group was called within --idle-for. --force overrules these checks, except the one for
 weight. If the service has only this group, --force overrules that too, and ends the service.
 That deletes its history, so it requires the operator role.
 
@@ -61,7 +61,7 @@ own grace period follows. You may interrupt the command: the registry does the w
 Examples:
   trimtab teardown catalog v41
   trimtab teardown catalog --replaced-by v42
-  trimtab teardown catalog v41 --quiet 5m
+  trimtab teardown catalog v41 --idle-for 5m
   trimtab teardown catalog v41 --end-streams-after 10m
   trimtab teardown catalog v41 --timeout 2m --reason 'v42 works well'";
 
@@ -80,7 +80,7 @@ pub(crate) struct TeardownArgs {
 
     /// Required time without calls to the group [default: 30s, or 0s with --end-streams-after]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
-    quiet: Option<Duration>,
+    idle_for: Option<Duration>,
 
     /// Accept calls in flight. The instances stop when these calls have ended, or after this time
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
@@ -109,7 +109,7 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         service: args.service.clone(),
         group: named.cloned().unwrap_or_default(),
         predecessors: args.replaced_by.is_some(),
-        quiet: args.quiet,
+        idle_for: args.idle_for,
         end_streams_after: args.end_streams_after,
         ignore_alarms: args.ignore_alarms,
         expected_route_revision: args.change.expected_revision(&args.service)?,
@@ -145,7 +145,7 @@ async fn send_when_unused(
     options: &ChangeOptions,
 ) -> Result<TeardownResponse, Error> {
     let waits = args.change.waits();
-    let mut extra_wait = args.quiet.unwrap_or(QUIET_DEFAULT);
+    let mut extra_wait = args.idle_for.unwrap_or(IDLE_FOR_DEFAULT);
     let mut is_first_refusal = true;
 
     loop {

@@ -183,7 +183,7 @@ fn check_grpc_servers(
         let cause = "with TLS, gRPC clients accept only one name for all replicas";
         let hint = "name it, for example --servers trimtab:7080. In DNS it needs the addresses of all replicas, and \
                     in their certificates it must be a host";
-        return Err(CliError::new(ErrorReason::Refused, cause).hint(hint));
+        return Err(CliError::new(ErrorReason::Rejected, cause).hint(hint));
     }
 
     context.output.warn(

@@ -13,7 +13,7 @@ use crate::output::table::{BAD, GOOD, NOTICE, PLAIN};
 pub(crate) fn has_ended(rollout: &Rollout) -> bool {
     matches!(
         rollout.state(),
-        RolloutState::Done
+        RolloutState::Completed
             | RolloutState::RolledBack
             | RolloutState::TakenOver
             | RolloutState::Passed
@@ -39,7 +39,7 @@ pub(crate) fn noun(rollout: &Rollout) -> &'static str {
 /// The colour of the state.
 pub(crate) fn style(rollout: &Rollout) -> Style {
     match rollout.state() {
-        RolloutState::Done | RolloutState::Passed => GOOD,
+        RolloutState::Completed | RolloutState::Passed => GOOD,
         RolloutState::Held | RolloutState::RolledBack => BAD,
         RolloutState::Paused
         | RolloutState::TakenOver
@@ -89,7 +89,7 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         }
         RolloutState::Paused => format!("PAUSED {at}"),
         RolloutState::Held => format!("HELD {at}"),
-        RolloutState::Done => format!("SHIPPED after {took}"),
+        RolloutState::Completed => format!("SHIPPED after {took}"),
         RolloutState::RolledBack => format!("ROLLED BACK after {took} {at}"),
         RolloutState::TakenOver => format!("TAKEN OVER after {took} {at}"),
         RolloutState::Passed if rollout.cause() == RolloutCause::Operator => {

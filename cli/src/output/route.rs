@@ -34,11 +34,11 @@ pub(crate) fn settings(policy: &Policy) -> [(&'static str, String); 8] {
     [
         ("balancing", policy.balancing.to_string()),
         ("prefer-zone", on_off(policy.prefer_zone)),
-        ("subset", subset(policy.subset_size)),
+        ("subset-size", subset(policy.subset_size)),
         ("slow-start", duration_or_off(policy.slow_start)),
         ("eject-after", eject_after),
         ("max-ejected", format!("{}%", outliers.max_ejected_percent)),
-        ("ejection", exact_duration(outliers.base_ejection)),
+        ("ejection-time", exact_duration(outliers.base_ejection)),
         ("fallback", policy.fallback.to_string()),
     ]
 }
@@ -140,17 +140,17 @@ fn exact_duration(duration: Duration) -> String {
 }
 
 /// A sentence for each release that has lost its weight, but still has calls in flight.
-pub(crate) fn open_calls(status: &DescribeResponse) -> impl Iterator<Item = String> {
+pub(crate) fn in_flight_notes(status: &DescribeResponse) -> impl Iterator<Item = String> {
     let without_weight = status.groups.iter().filter(|group| {
         group.in_flight > 0 && matches!(group.state(), GroupState::Standby | GroupState::RolledBack)
     });
     without_weight.map(|group| {
-        let calls = match group.in_flight {
+        let requests = match group.in_flight {
             1 => "1 call to it is".to_owned(),
-            calls => format!("{calls} calls to it are"),
+            requests => format!("{requests} calls to it are"),
         };
         format!(
-            "{} {} has no weight, but {calls} still open. A change of the weights ends no stream",
+            "{} {} has no weight, but {requests} still open. A change of the weights ends no stream",
             status.service, group.name
         )
     })

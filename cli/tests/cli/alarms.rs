@@ -47,7 +47,7 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
     registry.until(&["status", "catalog"], |status| {
         has_alarm(
             status,
-            "release_fails",
+            "release_high_error_rate",
             &["v44 fails ", "% of its ", " calls, v41 0.0%"],
         )
     });
@@ -58,7 +58,7 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
         assert_eq!(registry.run(check).code, Some(7), "{check:?}");
     }
     let refused = registry.run(&["switch", "catalog", "v44", "--output=json"]);
-    refused.assert_error(1, "refused");
+    refused.assert_error(1, "rejected");
     assert!(refused.stderr.contains("--force"), "{}", refused.stderr);
     registry.json(&["switch", "catalog", "v44", "--force"]);
 }
@@ -92,7 +92,7 @@ fn rollback_is_advised_only_if_the_failures_began_with_the_release() {
     ];
     let _caller = start(&registry, &caller);
     let status = registry.until(&["status", "catalog"], |status| {
-        alarm(status, "calls_fail").is_some()
+        alarm(status, "high_error_rate").is_some()
     });
     assert_eq!(status["alarms"][0]["action"], json!(null), "{status:#}");
 
@@ -104,9 +104,9 @@ fn rollback_is_advised_only_if_the_failures_began_with_the_release() {
         ));
         registry.json(&["switch", "catalog", group]);
         let status = registry.until(&["status", "catalog"], |status| {
-            status["settles_within_ms"].is_null() && alarm(status, "calls_fail").is_some()
+            status["settles_within_ms"].is_null() && alarm(status, "high_error_rate").is_some()
         });
-        alarm(&status, "calls_fail").unwrap()["action"]["command"].clone()
+        alarm(&status, "high_error_rate").unwrap()["action"]["command"].clone()
     };
     assert_eq!(action_after_switch("v45", "10%"), json!(null));
     assert_eq!(
@@ -125,13 +125,13 @@ fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
     ];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "catalog"], |status| {
-        status["groups"][0]["calls"].as_u64() > Some(0)
+        status["groups"][0]["requests"].as_u64() > Some(0)
     });
     registry.json(&["instance", "drain", "catalog", "a"]);
     let status = registry.until(&["status", "catalog"], |status| {
         // Longer than the 2 s after which a caller counts calls as unreachable.
-        status["groups"][0]["last_call_age_ms"].as_f64() > Some(5_000.0)
-            && status["groups"][1]["calls"].as_u64() > Some(600)
+        status["groups"][0]["last_request_age_ms"].as_f64() > Some(5_000.0)
+            && status["groups"][1]["requests"].as_u64() > Some(600)
     });
     assert!(
         status["alarms"][0]["action"]
@@ -140,7 +140,7 @@ fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
     );
     registry.json(&["instance", "undrain", "catalog", "a"]);
     let status = registry.until(&["status", "catalog"], |status| {
-        status["groups"][0]["last_call_age_ms"].as_f64() < Some(1_000.0)
+        status["groups"][0]["last_request_age_ms"].as_f64() < Some(1_000.0)
     });
     assert_eq!(status["alarms"], json!([]), "{status:#}");
 }
@@ -189,7 +189,7 @@ fn calls_without_an_instance_count_as_failed() {
     let caller = ["demo", "caller", "cart", "--name", "web", "--rate", "100"];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "cart"], |status| {
-        has_alarm(status, "calls_fail", &["all ", " calls to cart fail"])
+        has_alarm(status, "high_error_rate", &["all ", " calls to cart fail"])
     });
     let overview = registry.run(&["status"]).stdout;
     assert!(overview.contains("100.00%"), "{overview}");
@@ -244,7 +244,7 @@ fn outage_has_one_alarm() {
     let _caller = start(&registry, &["demo", "caller", "catalog", "--rate", "200"]);
     server.terminate();
     let status = registry.until(&["status", "catalog"], |status| {
-        status["no_instance_calls"].as_u64() > Some(200)
+        status["no_instance_requests"].as_u64() > Some(200)
     });
     assert_eq!(kinds(&status), ["service_down"]);
 }

@@ -64,7 +64,7 @@ fn commands(status: &Value) -> Vec<&str> {
 /// The services that have `cause` as their likely cause.
 fn symptoms<'a>(status: &'a Value, cause: &str) -> Vec<&'a str> {
     alarms(status)
-        .filter(|alarm| alarm["kind"] == "calls_fail" && alarm["likely_cause"] == cause)
+        .filter(|alarm| alarm["kind"] == "high_error_rate" && alarm["likely_cause"] == cause)
         .filter_map(|alarm| alarm["service"].as_str())
         .collect()
 }
@@ -117,7 +117,7 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
     );
     registry.json(&["rollback", "stock", "v4"]);
     let second = events.recv_timeout(WAIT_TIMEOUT).unwrap();
-    assert_eq!(second["type"], "alarm.ended", "{second}");
+    assert_eq!(second["type"], "alarm.resolved", "{second}");
     assert_eq!(second["data"]["service"], "stock", "{second}");
 }
 
@@ -165,7 +165,7 @@ fn innocent_release_is_not_blamed_for_a_dependency_without_instances() {
     .map(|line| start(&registry, line));
     registry.json(&["switch", "cart", "v2"]);
     registry.until(&["status", "cart"], |status| {
-        status["groups"][1]["calls"].as_u64() > Some(100)
+        status["groups"][1]["requests"].as_u64() > Some(100)
     });
 
     assert_eq!(stock.terminate(), Some(0));
@@ -190,7 +190,8 @@ fn dependency_without_an_alarm_is_no_cause() {
 
     front.send_line("--fail 40%");
     let status = registry.until(&["status"], |status| {
-        alarms(status).any(|alarm| alarm["service"] == "front" && alarm["kind"] == "calls_fail")
+        alarms(status)
+            .any(|alarm| alarm["service"] == "front" && alarm["kind"] == "high_error_rate")
     });
     assert_eq!(symptoms(&status, "cache"), [""; 0], "{status:#}");
     assert_eq!(commands(&status), [""; 0], "{status:#}");
@@ -220,7 +221,7 @@ fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
     }
     // A busy machine changes the latencies and the open calls, so they are not compared.
     registry.json(&words(
-        "rollout start front v2 --steps 25%,50% --step-time 1s --bake 30s --ignore latency,open-calls",
+        "rollout start front v2 --steps 25%,50% --step-time 1s --bake 30s --ignore latency,in-flight",
     ));
     let status = words("rollout status front");
     let share = || registry.json(&words("status front"))["route"]["weights"]["v2"].clone();

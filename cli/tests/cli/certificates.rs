@@ -21,11 +21,11 @@ const HOUR: Duration = Duration::from_secs(3_600);
 struct Stage {
     certificates: Certificates,
     registry: Registry,
-    calls: Arc<Mutex<Calls>>,
+    requests: Arc<Mutex<Requests>>,
 }
 
 #[derive(Debug, Default)]
-struct Calls {
+struct Requests {
     /// The number of output lines without an error, by program name. A caller prints a line for
     /// each call.
     succeeded: BTreeMap<String, usize>,
@@ -39,7 +39,7 @@ impl Stage {
         let mut stage = Self {
             certificates: Certificates::default(),
             registry: Harness::replicas(3).prepare(TRIMTAB),
-            calls: Arc::default(),
+            requests: Arc::default(),
         };
         for id in stage.registry.ids() {
             stage.start_replica(id, flags);
@@ -75,16 +75,16 @@ impl Stage {
         if let Some(role) = role {
             command.arg("--tls").arg(self.certificates.of(role));
         }
-        let (calls, caller) = (Arc::clone(&self.calls), name.to_owned());
+        let (requests, caller) = (Arc::clone(&self.requests), name.to_owned());
         let log = &PathBuf::from(self.registry.beside(""));
         Process::start(name, command, log, move |line| {
-            let mut calls = calls.lock().unwrap();
+            let mut requests = requests.lock().unwrap();
             match serde_json::from_str::<Value>(&line) {
                 Ok(call) if !call["error"].is_null() => {
-                    calls.errors.push(call["error"].to_string())
+                    requests.errors.push(call["error"].to_string())
                 }
                 // This also counts the first line of an instance, which is not a call.
-                _ => *calls.succeeded.entry(caller.clone()).or_default() += 1,
+                _ => *requests.succeeded.entry(caller.clone()).or_default() += 1,
             }
         })
     }
@@ -105,15 +105,15 @@ impl Stage {
     /// Waits until a program has printed this many lines. Panics if a call has failed.
     fn wait_for_lines(&self, name: &str, lines: usize) {
         wait_until(&format!("{lines} lines of {name}"), || {
-            let calls = self.calls.lock().unwrap();
-            assert_eq!(calls.errors, [""; 0]);
-            (*calls.succeeded.get(name)? >= lines).then_some(())
+            let requests = self.requests.lock().unwrap();
+            assert_eq!(requests.errors, [""; 0]);
+            (*requests.succeeded.get(name)? >= lines).then_some(())
         });
     }
 
     /// Waits until a caller has made 50 more calls.
-    fn wait_for_calls(&self, caller: &str) {
-        let before = self.calls.lock().unwrap().succeeded.get(caller).copied();
+    fn wait_for_requests(&self, caller: &str) {
+        let before = self.requests.lock().unwrap().succeeded.get(caller).copied();
         self.wait_for_lines(caller, before.unwrap_or_default() + 50);
     }
 
@@ -129,8 +129,8 @@ impl Stage {
 
     /// The clients without TLS, with what they use. `are_connected` selects those that are
     /// connected or have disconnected.
-    fn plain_text_clients(&self, are_connected: bool) -> String {
-        let list = ["auth", "callers", "--plain-text", "--output", "json"];
+    fn plaintext_clients(&self, are_connected: bool) -> String {
+        let list = ["auth", "clients", "--plaintext", "--output", "json"];
         let operator = self.certificates.of("operator/ann");
         let list = self.run(&list, Some(&operator)).json();
         let clients = list["clients"].as_array().unwrap().iter();
@@ -166,11 +166,11 @@ fn cluster_moves_to_tls_and_back_without_a_failed_call() {
     let plain_instance = stage.start_instance("plain", None);
     let plain_caller = stage.start_caller("plain-caller", None);
 
-    stage.restart_replicas(&["TLS", "--allow-plain-text"]);
+    stage.restart_replicas(&["TLS", "--allow-plaintext"]);
     let instance = stage.start_instance("secure", Some("service/catalog"));
     let caller = stage.start_caller("secure-caller", Some("service/shop"));
-    stage.wait_for_calls("plain-caller");
-    let connected = stage.plain_text_clients(true);
+    stage.wait_for_requests("plain-caller");
+    let connected = stage.plaintext_clients(true);
     for client in ["caller plain-caller", "instance catalog/plain"] {
         assert!(connected.contains(client), "{client}: {connected}");
     }
@@ -178,27 +178,27 @@ fn cluster_moves_to_tls_and_back_without_a_failed_call() {
     stage.drain("plain", None);
     end(plain_caller);
     drop(plain_instance);
-    let past = stage.plain_text_clients(false);
+    let past = stage.plaintext_clients(false);
     for client in ["caller plain-caller", "request GetRevision"] {
         assert!(past.contains(client), "{client}: {past}");
     }
 
     stage.restart_replicas(&["TLS"]);
-    stage.wait_for_calls("secure-caller");
+    stage.wait_for_requests("secure-caller");
     let refused = stage.run(&["services", "--timeout", "2s", "--output=json"], None);
     refused.assert_error(1, "unauthenticated");
 
-    stage.restart_replicas(&["TLS", "--allow-plain-text"]);
+    stage.restart_replicas(&["TLS", "--allow-plaintext"]);
     let plain_instance = stage.start_instance("plain-again", None);
     let plain_caller = stage.start_caller("plain-caller-again", None);
     stage.drain("secure", None);
     end(caller);
     drop(instance);
     stage.restart_replicas(&[]);
-    stage.wait_for_calls("plain-caller-again");
+    stage.wait_for_requests("plain-caller-again");
     end(plain_caller);
     drop(plain_instance);
-    assert_eq!(stage.calls.lock().unwrap().errors, [""; 0]);
+    assert_eq!(stage.requests.lock().unwrap().errors, [""; 0]);
 }
 
 /// The certificate that a server presents, as PEM.
@@ -240,7 +240,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     for directory in &directories {
         replace("ca.crt", &both, directory);
     }
-    stage.wait_for_calls("shop");
+    stage.wait_for_requests("shop");
     for (role, directory) in roles.iter().zip(&directories) {
         next.issue(role, SystemTime::now(), HOUR, directory);
         replace("ca.crt", &both, directory);
@@ -255,7 +255,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     for directory in &directories {
         replace("ca.crt", &ca(&new_ca), directory);
     }
-    stage.wait_for_calls("shop");
+    stage.wait_for_requests("shop");
 
     // New connections work. Replicas refuse certificates of the old CA.
     let operator = next.of("operator/ann");
@@ -267,7 +267,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
         status.stderr
     );
     let another = stage.start_caller("another", Some("service/shop"));
-    stage.wait_for_calls("another");
+    stage.wait_for_requests("another");
     let old = stage.certificates.of("operator/ann");
     let refused = stage.run(
         &["services", "--timeout", "2s", "--output=json"],
@@ -276,7 +276,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     refused.assert_error(1, "unauthenticated");
     end(another);
     end(caller);
-    assert_eq!(stage.calls.lock().unwrap().errors, [""; 0]);
+    assert_eq!(stage.requests.lock().unwrap().errors, [""; 0]);
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
     }
     // After the restart, each new connection has expired certificates on both sides.
     stage.restart_replicas(&["TLS"]);
-    stage.wait_for_calls("shop");
+    stage.wait_for_requests("shop");
     let status = stage.run(&["status", "catalog"], Some(&operator));
     assert!(
         status.stdout.contains("1/1"),
@@ -320,19 +320,19 @@ fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
         .issue("operator/ann", SystemTime::now(), HOUR, &operator);
     assert_eq!(stage.run(&switch, Some(&operator)).code, Some(0));
     end(caller);
-    assert_eq!(stage.calls.lock().unwrap().errors, [""; 0]);
+    assert_eq!(stage.requests.lock().unwrap().errors, [""; 0]);
 }
 
 #[test]
 fn replica_without_grace_waits_for_its_new_certificate() {
-    let mut stage = Stage::start(&["TLS", "--expired-grace", "0s"]);
+    let mut stage = Stage::start(&["TLS", "--expired-cert-grace", "0s"]);
     let directory = stage.certificates.of("replica/3");
     stage.registry.stop(3);
     let expired = SystemTime::now() - HOUR - Duration::from_secs(1);
     stage
         .certificates
         .issue("replica/3", expired, HOUR, &directory);
-    stage.start_replica(3, &["TLS", "--expired-grace", "0s"]);
+    stage.start_replica(3, &["TLS", "--expired-cert-grace", "0s"]);
     let operator = stage.certificates.of("operator/ann");
     let is_reachable = |stage: &Stage| {
         let status = stage.run(&["cluster", "status", "--output", "json"], Some(&operator));

@@ -92,7 +92,7 @@ fn policy_change_is_printed_and_in_history_and_status() {
         "catalog",
         "--balancing",
         "round-robin",
-        "--subset",
+        "--subset-size",
         "50",
     ];
     let dry = registry.run(&[&asked[..], &["--dry-run"]].concat());
@@ -106,9 +106,9 @@ fn policy_change_is_printed_and_in_history_and_status() {
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert_eq!(
         done.stdout,
-        "SERVICE  SETTING    BEFORE        AFTER\n\
-         catalog  balancing  least-loaded  round-robin\n\
-         catalog  subset     all           50\n"
+        "SERVICE  SETTING      BEFORE        AFTER\n\
+         catalog  balancing    least-loaded  round-robin\n\
+         catalog  subset-size  all           50\n"
     );
     assert!(done.stderr.contains(" in effect"), "{}", done.stderr);
 
@@ -128,17 +128,18 @@ fn policy_change_is_printed_and_in_history_and_status() {
     late.assert_error(1, "conflict");
 
     let history = registry.run(&["history", "catalog", "--limit", "1"]).stdout;
-    let told = "policy: balancing least-loaded, subset all -> balancing round-robin, subset 50";
+    let told =
+        "policy: balancing least-loaded, subset-size all -> balancing round-robin, subset-size 50";
     let words: Vec<&str> = history.split_whitespace().collect();
     assert!(words.join(" ").contains(told), "{history}");
     let status = registry.run(&["status", "catalog"]).stdout;
-    let told = "\npolicy: balancing round-robin, subset 50\n";
+    let told = "\npolicy: balancing round-robin, subset-size 50\n";
     assert!(status.contains(told), "{status}");
 
     let back = registry.run(&["rollback", "catalog", "--step"]);
     assert_eq!(back.code, Some(0), "{}", back.stderr);
     assert!(
-        back.stdout.contains("subset     50           all"),
+        back.stdout.contains("subset-size  50           all"),
         "{}",
         back.stdout
     );
@@ -152,9 +153,9 @@ fn concurrent_changes_of_different_settings_all_hold() {
     let settings = [
         ["--balancing", "round-robin"],
         ["--prefer-zone", "on"],
-        ["--subset", "50"],
+        ["--subset-size", "50"],
         ["--slow-start", "20s"],
-        ["--ejection", "10s"],
+        ["--ejection-time", "10s"],
     ];
     let asked =
         settings.map(|[flag, value]| registry.start_command(&["policy", "catalog", flag, value]));
@@ -296,7 +297,7 @@ fn caller_without_ack_is_named() {
     let stderr = std::fs::read_to_string(directory.path().join("switch.log")).unwrap();
     assert!(stderr.contains("is replaced by"), "{stderr}");
 
-    let guarded = registry.run(&["teardown", "catalog", "v42", "--quiet", "0s"]);
+    let guarded = registry.run(&["teardown", "catalog", "v42", "--idle-for", "0s"]);
     assert_eq!(guarded.code, Some(3));
     assert!(guarded.stderr.contains("web-12/4711"), "{}", guarded.stderr);
 }
@@ -395,7 +396,7 @@ fn release_is_taken_back_whole_and_once() {
     let said = "the calls to catalog go to v41 100%";
     assert!(back.stderr.contains(said), "{}", back.stderr);
     let refused = registry.run(&["rollback", "catalog", "v41", "--output=json"]);
-    refused.assert_error(1, "refused");
+    refused.assert_error(1, "rejected");
     // It does not offer the release that was rolled back.
     assert!(!refused.stderr.contains("v42"), "{}", refused.stderr);
     let usage = registry.run(&["rollback", "catalog", "v42", "--step"]);
@@ -488,17 +489,17 @@ fn instances_of_torn_down_group_deregister() {
         "teardown",
         "catalog",
         "v41",
-        "--quiet",
+        "--idle-for",
         "0s",
         "--output=json",
     ]);
-    weighted.assert_error(1, "refused");
+    weighted.assert_error(1, "rejected");
     registry.json(&["switch", "catalog", "v42"]);
-    let torn = registry.json(&["teardown", "catalog", "v41", "--quiet", "0s", "--wait"]);
+    let torn = registry.json(&["teardown", "catalog", "v41", "--idle-for", "0s", "--wait"]);
     golden::check_json("teardown.json", &torn);
     // Teardown asks the `trimtab register` process to end. The process exits with code 0.
     assert_eq!(held.remove(0).wait().code(), Some(0));
     let gone = registry.run(&["rollback", "catalog", "--output=json"]);
-    gone.assert_error(1, "refused");
+    gone.assert_error(1, "rejected");
     assert!(gone.stderr.contains("v41"), "{}", gone.stderr);
 }

@@ -31,7 +31,7 @@ fn check_names_what_is_missing_until_it_is_there() {
         (done.code == Some(0) && forecast.contains("about 15 minutes")).then_some(forecast)
     });
     assert!(
-        forecast.contains("failures") && forecast.contains("responses"),
+        forecast.contains("error-rate") && forecast.contains("responses"),
         "{forecast}"
     );
 }

@@ -1,4 +1,4 @@
-//! Tests of `trimtab demo`: `--fast`, `--stay`, and the end after SIGINT.
+//! Tests of `trimtab demo`: `--fast`, `--keep-running`, and the end after SIGINT.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -94,7 +94,7 @@ fn server_prints_its_line_only_when_it_is_registered() {
     assert_eq!(view["instances"][0]["id"], "a", "{view:#}");
 }
 
-/// A running `trimtab demo --stay`. Release v1 has all calls. v2 works. v3 fails 20% of its calls.
+/// A running `trimtab demo --keep-running`. Release v1 has all calls. v2 works. v3 fails 20% of its calls.
 struct Playground {
     demo: Child,
     directory: TempDir,
@@ -104,7 +104,7 @@ struct Playground {
 impl Playground {
     fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut demo = trimtab(&["demo", "--stay", "--output=json"])
+        let mut demo = trimtab(&["demo", "--keep-running", "--output=json"])
             .env("TMPDIR", directory.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -161,9 +161,9 @@ impl Drop for Playground {
 #[test]
 fn playground_has_callers_and_a_release_that_fails() {
     let playground = Playground::start();
-    playground.until_counted("v1", "calls");
+    playground.until_counted("v1", "requests");
     playground.json(&["shift", "catalog", "v2=50", "v3=50"]);
-    playground.until_counted("v2", "calls");
+    playground.until_counted("v2", "requests");
     playground.until_counted("v3", "errors");
     playground.end();
 }

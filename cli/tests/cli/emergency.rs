@@ -81,7 +81,7 @@ fn rollback_gives_a_newer_release_no_more_calls_without_force() {
     catalog.ship("v2");
     catalog.expect(0, "canary catalog v3 --share 10%");
     let refused = catalog
-        .expect_error(1, "refused", "rollback catalog v2")
+        .expect_error(1, "rejected", "rollback catalog v2")
         .stderr;
     assert!(
         refused.contains("`trimtab rollback catalog v3`")
@@ -131,7 +131,7 @@ fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
     catalog.expect(0, "rollout start catalog v2 --steps 25%");
     let status = catalog.lose_data();
     assert_eq!(catalog.weights(), json!({"v1": 7_500, "v2": 2_500}));
-    catalog.expect_error(1, "refused", "rollback catalog v1");
+    catalog.expect_error(1, "rejected", "rollback catalog v1");
     catalog.expect(0, "rollout start catalog v2 --dry-run");
     catalog.expect(0, "rollback catalog v2");
     assert_eq!(catalog.weights(), json!({"v1": 10_000}));
@@ -145,7 +145,7 @@ fn order_of_releases_outlasts_the_loss_of_all_data() {
     catalog.expect(0, "switch catalog v2");
     catalog.expect(0, "shift catalog v1=90 v2=10");
     catalog.lose_data();
-    catalog.expect_error(1, "refused", "rollback catalog v1");
+    catalog.expect_error(1, "rejected", "rollback catalog v1");
     catalog.expect(0, "rollback catalog v2");
 }
 
@@ -153,7 +153,7 @@ fn order_of_releases_outlasts_the_loss_of_all_data() {
 fn rollout_of_the_stable_release_gives_a_canary_no_more_calls() {
     let catalog = Catalog::start();
     catalog.expect(0, "canary catalog v2 --share 10%");
-    catalog.expect_error(1, "refused", "rollout start catalog v1");
+    catalog.expect_error(1, "rejected", "rollout start catalog v1");
     assert_eq!(catalog.weights(), json!({"v1": 9_000, "v2": 1_000}));
 }
 
@@ -163,17 +163,17 @@ fn rollback_to_a_group_without_instances_does_not_leave_all_calls_to_a_newer_rel
     catalog.expect(0, "canary catalog v2 --share 50%");
     catalog.expect(0, "shift catalog v1=45 v2=45 v3=10");
     catalog.instances.remove(0).terminate();
-    catalog.expect_error(1, "refused", "rollback catalog v2");
+    catalog.expect_error(1, "rejected", "rollback catalog v2");
 }
 
 #[test]
 fn abort_without_a_live_rollout_must_name_the_release() {
     let catalog = Catalog::start();
     catalog.ship("v2");
-    catalog.expect_error(1, "refused", "rollout abort catalog");
+    catalog.expect_error(1, "rejected", "rollout abort catalog");
     catalog.expect(0, "canary catalog v3 --share 10%");
     for abort in ["catalog", "catalog --force", "catalog v2", "catalog v3"] {
-        catalog.expect_error(1, "refused", &format!("rollout abort {abort}"));
+        catalog.expect_error(1, "rejected", &format!("rollout abort {abort}"));
     }
     assert_eq!(catalog.weights(), json!({"v2": 9_000, "v3": 1_000}));
     catalog.expect(0, "rollback catalog v3");
@@ -183,7 +183,7 @@ fn abort_without_a_live_rollout_must_name_the_release() {
     // It is safe to repeat, but it claims no success about a later canary.
     catalog.expect(0, "rollout abort catalog");
     catalog.expect(0, "canary catalog v3 --share 10% --retry");
-    catalog.expect_error(1, "refused", "rollout abort catalog");
+    catalog.expect_error(1, "rejected", "rollout abort catalog");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn late_command_for_a_replaced_release_changes_nothing() {
         "wait",
     ] {
         let refused = catalog
-            .expect_error(1, "refused", &format!("rollout {verb} catalog v2"))
+            .expect_error(1, "rejected", &format!("rollout {verb} catalog v2"))
             .stderr;
         assert!(refused.contains("is v3, not v2"), "{refused}");
     }
@@ -221,7 +221,7 @@ fn release_stays_rolled_back_after_a_test_with_a_rule() {
     let state = || catalog.status()["groups"][1]["state"].take();
     let rolled_back = state();
     catalog.expect(0, "rules catalog --header x-tester --to v2 --retry");
-    catalog.expect_error(1, "refused", "switch catalog v2");
+    catalog.expect_error(1, "rejected", "switch catalog v2");
     catalog.expect(0, "rules catalog --header x-tester --remove");
     assert_eq!(state(), rolled_back);
 }
@@ -234,7 +234,7 @@ fn repeated_request_about_a_source_does_not_undo_a_later_one() {
     catalog.expect(0, allow);
     catalog.expect_error(
         1,
-        "refused",
+        "rejected",
         "source deny catalog east/shop --request-id first",
     );
     catalog.expect(0, "source deny catalog east/shop");

@@ -110,7 +110,7 @@ fn every_command_gives_up_after_its_timeout() {
         &["switch", "catalog", "v42"],
         &["rollback", "catalog"],
         &["teardown", "catalog", "v41", "--wait"],
-        &["policy", "catalog", "--subset", "50"],
+        &["policy", "catalog", "--subset-size", "50"],
         &["instance", "drain", "catalog", "a1"],
         &["cluster", "status"],
         &["cluster", "add", "127.0.0.1:1"],

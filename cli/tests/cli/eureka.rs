@@ -190,7 +190,7 @@ fn after_a_loss_of_data_callers_keep_their_list_and_the_oldest_release_gets_all_
 
 #[test]
 fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instances() {
-    let flags = ["--eureka-plain-text=cat*", "--eureka-export=*"];
+    let flags = ["--eureka-plaintext=cat*", "--eureka-export=*"];
     let harness = Harness::replicas(1).tls().ports(&["eureka"]);
     let registry = harness.flags(&flags).spawn(TRIMTAB);
     let address = registry.port(1, "eureka").to_owned();
@@ -254,7 +254,7 @@ fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
     assert_eq!(Caller::default().poll(&address).unwrap().len(), 100);
     let shown = wait_until("the alarm", || {
         let done = registry.run(&["cluster", "status", "--output=json"]);
-        Some(done.stdout).filter(|shown| shown.contains("eureka_bridge_fails"))
+        Some(done.stdout).filter(|shown| shown.contains("eureka_bridge_failing"))
     });
     assert!(!shown.contains("secret"), "{shown}");
 }

@@ -19,7 +19,7 @@ const NUMBERS: &[&str] = &[
     "uptime_ms",
     "window_ms",
     "elapsed_ms",
-    "followed_ms",
+    "propagation_ms",
     "callers",
     "connections",
     "connections_max",

@@ -93,7 +93,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
         status.contains("web-1") && status.contains("edge-9"),
         "{status}"
     );
-    let teardown = ["teardown", "catalog", "v41", "--quiet", "0s"];
+    let teardown = ["teardown", "catalog", "v41", "--idle-for", "0s"];
     let refused = registry.run(&[&teardown[..], &["--output=json"]].concat());
     refused.assert_error(3, "not_ready");
 

@@ -115,13 +115,13 @@ fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
         "the link is not named"
     );
     east.until(&["status", "cart"], |status| {
-        has_alarm(status, "failover_broken")
+        has_alarm(status, "failover_unavailable")
     });
     until_imported(&east, &["link.west.v2-0"]);
     links.iter().for_each(|link| link.signal(Signal::CONT));
     until_imported(&east, &["link.west.v1-0"]);
     east.until(&["status", "cart"], |status| {
-        !has_alarm(status, "failover_broken")
+        !has_alarm(status, "failover_unavailable")
     });
 }
 
@@ -167,7 +167,7 @@ fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
     east.json(&["source", "allow", "cart", "link.west"]);
     assert!(has_alarm(
         &east.json(&["status", "cart"]),
-        "failover_broken"
+        "failover_unavailable"
     ));
     let checked = east.run(&["check", "cart"]).stdout;
     assert!(
@@ -179,7 +179,7 @@ fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
     until_imported(&east, &["link.west.v1-0"]);
     assert!(!has_alarm(
         &east.json(&["status", "cart"]),
-        "failover_broken"
+        "failover_unavailable"
     ));
 }
 
@@ -228,7 +228,7 @@ fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
     assert!(rolled_back.contains(warning), "{rolled_back}");
     assert!(has_alarm(&east.json(&["status", "cart"]), "failed_over"));
     let refused = east.run(&["source", "deny", "cart", "link.west", "--output=json"]);
-    refused.assert_error(1, "refused");
+    refused.assert_error(1, "rejected");
 
     east.json(&["rollout", "start", "cart", "v9", "--no-wait"]);
     let status = east.json(&["status", "cart"]);

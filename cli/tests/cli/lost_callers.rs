@@ -45,7 +45,7 @@ fn no_command_succeeds_while_an_xds_caller_may_be_on_a_hung_replica() {
         ("switch catalog v42 --force --wait --timeout 3s", 4),
         ("status catalog --check --output json", 7),
         ("status --check --output json", 7),
-        ("teardown catalog v41 --quiet 0s", 3),
+        ("teardown catalog v41 --idle-for 0s", 3),
     ] {
         let done = run(&command.split(' ').collect::<Vec<_>>());
         let said = done.stdout + &done.stderr;

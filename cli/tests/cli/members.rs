@@ -70,7 +70,7 @@ fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
         .as_array()
         .unwrap()
         .iter()
-        .map(|change| &change["what"]);
+        .map(|change| &change["description"]);
     let add = format!("add replica 2 at {address}");
     let expected = ["remove replica 2", "promote replica 2", &add];
     assert_eq!(whats.collect::<Vec<_>>(), expected);
@@ -237,7 +237,7 @@ fn impossible_membership_change_is_refused_with_its_reason() {
     assert_eq!(code(&last), Some(1), "{}", last.stderr);
     assert!(last.stderr.contains("last vote"), "{}", last.stderr);
     let alone = registry.run(&["cluster", "transfer", "--output=json"]);
-    alone.assert_error(1, "refused");
+    alone.assert_error(1, "rejected");
     let unknown = registry.run(&["cluster", "promote", "9", "--output", "json"]);
     let error = unknown.assert_error(1, "not_found");
     // The usual hint for `not_found` is about services, so it is omitted.

@@ -134,7 +134,13 @@ fn restore_on_each_machine_raises_an_alarm_and_commands_refuse_the_endpoints() {
     for id in [1, 2] {
         let (data, number) = (registry.data_dir(id), id.to_string());
         let restore = [
-            "snapshot", "restore", &file, "--settle", "0s", "--id", &number,
+            "snapshot",
+            "restore",
+            &file,
+            "--settle-time",
+            "0s",
+            "--id",
+            &number,
         ];
         let place = [
             "--data-dir",

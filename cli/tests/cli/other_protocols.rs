@@ -143,7 +143,7 @@ fn connection_above_the_limit_replaces_the_oldest_one() {
     ask(&mut open[1]).unwrap();
 
     let _silent: Vec<TcpStream> = (0..40).map(|_| connect(registry.port(1, "http"))).collect();
-    assert!(metrics(&registry).contains("trimtab_leads 1"));
+    assert!(metrics(&registry).contains("trimtab_is_leader 1"));
 }
 
 #[test]
@@ -320,7 +320,7 @@ fn random_bytes_close_no_port() {
         }
     }
     assert!(is_told(&registry, &subscription));
-    assert!(metrics(&registry).contains("trimtab_leads 1"));
+    assert!(metrics(&registry).contains("trimtab_is_leader 1"));
     let told = ask(registry.port(1, "dns"), "catalog.trimtab.", RecordType::SRV);
     assert_eq!(ports(&told), [9041]);
 }
@@ -402,8 +402,8 @@ fn replica_serves_prometheus_metrics() {
     ask(registry.port(1, "dns"), "cart.trimtab.", RecordType::A);
     let answer = metrics(&registry);
     for line in [
-        "trimtab_leads 1",
-        "trimtab_dns_answers_total{outcome=\"unknown\"} 1",
+        "trimtab_is_leader 1",
+        "trimtab_dns_responses_total{outcome=\"nxdomain\"} 1",
     ] {
         assert!(answer.contains(line), "no {line} in {answer}");
     }
@@ -438,7 +438,7 @@ fn a_bootstrap_names_where_replicas_answer_xds() {
     assert!(!warns(&["xds", "bootstrap", "--servers", "registry:7080"]));
     let envoy = of(&edge);
     let wanted =
-        json!({"services": ["catalog"], "listen": "127.0.0.1:8080", "exports_calls": true});
+        json!({"services": ["catalog"], "listen": "127.0.0.1:8080", "exports_requests": true});
     assert_eq!(envoy["node"]["metadata"]["trimtab"], wanted);
     let registry_cluster = &envoy["static_resources"]["clusters"][0];
     let replicas = &registry_cluster["load_assignment"]["endpoints"][0]["lb_endpoints"];

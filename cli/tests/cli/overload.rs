@@ -38,10 +38,7 @@ struct Replica {
 
 impl Replica {
     fn start(memory_mib: usize) -> Replica {
-        let flags = [
-            "--allow-plain-text",
-            &format!("--memory-limit={memory_mib}"),
-        ];
+        let flags = ["--allow-plaintext", &format!("--memory-limit={memory_mib}")];
         let harness = Harness::replicas(1).tls().ports(&["xds", "http"]);
         Replica {
             registry: harness.flags(&flags).spawn(TRIMTAB),
@@ -218,8 +215,8 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
     let try_again = async || try_to_watch(new_caller.clone()).await;
     let refused = eventually("a refusal", try_again, Result::is_err).await;
     assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
-    let plain_text = replica.endpoint().connect_lazy();
-    try_to_watch(plain_text).await.unwrap_err();
+    let plaintext = replica.endpoint().connect_lazy();
+    try_to_watch(plaintext).await.unwrap_err();
     replica.assert_counted("overload");
     assert!(replica.metrics().contains("alarms{kind=\"overloaded\""));
     let status = replica.run_as_operator(&["cluster", "status"]);

@@ -125,7 +125,7 @@ fn service_without_instances_is_gone_until_it_is_forgotten() {
     let registry = start_registry();
     let held = registry.register("old", "v1", "a", "127.0.0.1:9001");
     let refused = registry.run(&["forget", "old", "--output=json"]);
-    refused.assert_error(1, "refused");
+    refused.assert_error(1, "rejected");
     assert_eq!(held.terminate(), Some(0));
     registry.until(&["status"], |all| {
         all["services"][0]["gone_for_ms"].is_number()
@@ -133,7 +133,7 @@ fn service_without_instances_is_gone_until_it_is_forgotten() {
     let status = registry.run(&["status", "--check"]);
     assert_eq!(status.code, Some(0), "{}", status.stdout);
     assert!(status.stdout.contains("gone "), "{}", status.stdout);
-    let forgotten = registry.json(&["forget", "--unused", "1ms"]);
+    let forgotten = registry.json(&["forget", "--unused-for", "1ms"]);
     assert_eq!(forgotten["forgotten"], json!(["old"]));
     assert_eq!(registry.json(&["status"])["services"], json!([]));
 }

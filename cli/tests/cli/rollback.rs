@@ -62,7 +62,7 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
     let status = registry.json(&["status", "catalog"]);
     assert_eq!(status["groups"][1]["state"], "rolled_back");
     let forced = registry.run(&["switch", "catalog", "v2", "--force", "--output=json"]);
-    forced.assert_error(1, "refused");
+    forced.assert_error(1, "rejected");
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 
     let _repair = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
@@ -93,7 +93,7 @@ fn release_that_was_rolled_back_is_no_fallback_and_is_not_advised() {
     assert!(!alarms.contains("trimtab switch"), "{alarms}");
     registry
         .run(&["reroute", "--output=json"])
-        .assert_error(1, "refused");
+        .assert_error(1, "rejected");
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 }
 

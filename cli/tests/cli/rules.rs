@@ -74,5 +74,5 @@ catalog  path-prefix /beta/ to v2                   1      -
         retried.stderr
     );
     print("rollback catalog v2");
-    run("switch catalog v2 --output=json").assert_error(1, "refused");
+    run("switch catalog v2 --output=json").assert_error(1, "rejected");
 }

@@ -106,12 +106,12 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
 
 #[test]
 fn author_without_tls_cannot_look_like_an_operator() {
-    let registry = start_secure(&["--allow-plain-text"]);
+    let registry = start_secure(&["--allow-plaintext"]);
     let endpoints = registry.endpoints();
     let forged = ["--actor", "operator/tester", "--endpoints", &endpoints];
     let revoked = run(&[&["auth", "revoke", "service/cart"], &forged[..]].concat());
     assert_eq!(revoked.code, Some(0), "{}", revoked.stderr);
-    let warning = "without --allow-plain-text";
+    let warning = "without --allow-plaintext";
     assert!(revoked.stderr.contains(warning), "{}", revoked.stderr);
 
     let list = registry.run(&["auth", "revoked"]);
@@ -141,7 +141,7 @@ fn certificate_is_replaced_only_by_one_that_others_accept() {
         ];
         run(&[&arguments[..], &["--ca", &path(ca), "--out", &replica]].concat())
     };
-    issue("service/cart", "old/ca").assert_error(1, "refused");
+    issue("service/cart", "old/ca").assert_error(1, "rejected");
     for host in [&[][..], &["--host", "registry-1:7070"]] {
         let arguments = [
             "cert",
@@ -154,13 +154,13 @@ fn certificate_is_replaced_only_by_one_that_others_accept() {
         ];
         assert_eq!(run(&[&arguments, host].concat()).code, Some(2));
     }
-    issue("replica/1", "next/ca").assert_error(1, "refused");
+    issue("replica/1", "next/ca").assert_error(1, "rejected");
 
     // If the directory trusts both CAs, `cert issue` keeps both.
     let ca = |file: &str| std::fs::read_to_string(path(file)).unwrap();
     let both = ca("old/ca/ca.crt") + &ca("next/ca/ca.crt");
     std::fs::write(path("old/replica-1/ca.crt"), both).unwrap();
-    assert_eq!(issue("replica/1", "next/ca").json()["cas"], 2);
+    assert_eq!(issue("replica/1", "next/ca").json()["ca_count"], 2);
 }
 
 /// Connects to an address with `openssl s_client`. Returns its output.

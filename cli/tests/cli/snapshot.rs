@@ -77,7 +77,7 @@ fn a_snapshot_of_a_running_registry_becomes_another_registry() {
 
     let data = registry.beside("restored");
     let restore = ["snapshot", "restore", &file, "--data-dir", &data];
-    let restored = json(&[&restore[..], &["--settle", "0s"]].concat());
+    let restored = json(&[&restore[..], &["--settle-time", "0s"]].concat());
     golden::check_json("snapshot-restore.json", &restored);
     let jumped = saved["index"].as_u64().unwrap() + 1_000_000_000;
     assert_eq!(restored["revision"].as_u64(), Some(jumped));
@@ -120,7 +120,7 @@ fn switch_after_the_backup_has_an_alarm_while_the_old_release_still_runs() {
         &file,
         "--data-dir",
         &data,
-        "--settle",
+        "--settle-time",
         "6s",
     ]);
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
@@ -186,7 +186,7 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
     assert_eq!(registry.stop(1), Some(0));
     let data = registry.beside("restored");
     let restore = ["snapshot", "restore", &file, "--data-dir", &data];
-    let restored = run(&[&restore[..], &["--settle", "6s"]].concat());
+    let restored = run(&[&restore[..], &["--settle-time", "6s"]].concat());
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
     let serve = [
         "serve",

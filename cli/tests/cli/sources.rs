@@ -18,7 +18,7 @@ async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source
         ..pod("v2", "b")
     };
     let pods = [pod("v1", "a"), next];
-    let mut refused = async || stream.sync("catalog", &pods).await.unwrap().refused.len();
+    let mut refused = async || stream.sync("catalog", &pods).await.unwrap().rejected.len();
     assert_eq!(refused().await, 1);
     registry.json(&["source", "allow", "catalog", "prod/next"]);
     assert_eq!(refused().await, 0);
@@ -26,7 +26,7 @@ async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source
     assert!(list.contains("prod/next, prod/shop"), "{list}");
 
     registry.json(&["switch", "catalog", "v2"]);
-    let done = registry.run(&["teardown", "catalog", "v1", "--quiet=0s", "--wait"]);
+    let done = registry.run(&["teardown", "catalog", "v1", "--idle-for=0s", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     let command = "kubectl delete deployment/catalog-v1 --namespace shop";
     assert!(done.stderr.contains(command), "{}", done.stderr);
@@ -37,7 +37,7 @@ async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source
     assert_eq!(status["instances"][0]["status"], "draining");
 
     let last = registry.run(&["source", "deny", "catalog", "prod/next", "--output=json"]);
-    last.assert_error(1, "refused");
+    last.assert_error(1, "rejected");
     let removed = registry.json(&["source", "remove", "prod", "--force"]);
     assert_eq!(removed["removed"], 2);
 }

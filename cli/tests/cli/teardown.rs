@@ -15,15 +15,15 @@ fn teardown_with_wait_waits_for_the_quiet_time() {
     let caller = ["demo", "caller", "catalog", "--name=web", "--rate=20"];
     let _caller = registry.start_command(&caller);
     registry.until(&["status", "catalog"], |status| {
-        status["groups"][0]["calls"].as_u64() > Some(0)
+        status["groups"][0]["requests"].as_u64() > Some(0)
     });
     registry.json(&["switch", "catalog", "v2", "--wait"]);
 
     let teardown = |flags: &[&str]| registry.run(&[&["teardown", "catalog", "v1"], flags].concat());
-    let refused = teardown(&["--quiet=10m", "--wait", "--timeout=4s"]);
+    let refused = teardown(&["--idle-for=10m", "--wait", "--timeout=4s"]);
     assert_eq!(refused.code, Some(3), "{}", refused.stderr);
     assert!(refused.stderr.contains("was called"), "{}", refused.stderr);
-    let done = teardown(&["--quiet=6s", "--wait"]);
+    let done = teardown(&["--idle-for=6s", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert!(done.stderr.contains("v1 is gone"), "{}", done.stderr);
 }

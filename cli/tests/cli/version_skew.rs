@@ -70,14 +70,14 @@ fn edit_is_refused_only_if_it_would_erase_a_newer_setting() {
     let new_balancing = newer_registry(NEW_BALANCING, &[]);
     let new_rule = newer_registry(&[], NEW_FIELD);
 
-    let edit_policy = "policy catalog --subset 5";
+    let edit_policy = "policy catalog --subset-size 5";
     let add_rule = "rules catalog --cookie beta --to v2";
     for (registry, command, reason) in [
-        (&new_setting, edit_policy, "refused"),
+        (&new_setting, edit_policy, "rejected"),
         (&new_setting, add_rule, ATTEMPTED),
         (&new_setting, "rollback catalog v2", ATTEMPTED),
-        (&new_balancing, edit_policy, "refused"),
-        (&new_rule, add_rule, "refused"),
+        (&new_balancing, edit_policy, "rejected"),
+        (&new_rule, add_rule, "rejected"),
         (&new_rule, edit_policy, ATTEMPTED),
         (&new_rule, "rules catalog --clear", ATTEMPTED),
     ] {

@@ -30,13 +30,13 @@ async fn a_program_is_ready_when_its_check_passes_and_not_before() {
         (&*instance.id, &*instance.address),
         ("a", &*fixture.address)
     );
-    assert_eq!(supervisor.events, ["started", "passed", "registered"]);
+    assert_eq!(supervisor.events, ["started", "check_passed", "registered"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flapping_check_makes_it_unready_and_never_takes_it_out() {
     let fixture = Fixture::open().await;
-    let flags = ["--check", "/health", "--unready-after", "2"];
+    let flags = ["--check", "/health", "--failure-threshold", "2"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
     let lease = fixture.until_status(InstanceStatus::Ready).await;
     for _ in 0..3 {

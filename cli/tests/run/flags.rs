@@ -29,7 +29,12 @@ async fn an_unreadable_command_line_is_usage() {
         [&NAMED[..], &port, &["--address", "a:1", "--", "true"]].concat(),
         [&["--service", "catalog"], &port[..], &["--", "true"]].concat(),
         [&NAMED[..], &port, &["--check-interval", "0s", "--", "true"]].concat(),
-        [&NAMED[..], &port, &["--unready-after", "0", "--", "true"]].concat(),
+        [
+            &NAMED[..],
+            &port,
+            &["--failure-threshold", "0", "--", "true"],
+        ]
+        .concat(),
     ] {
         let (code, stderr) = run(&arguments).await;
         assert_eq!(code, 2, "{arguments:?}: {stderr}");

@@ -9,13 +9,13 @@
 
 mod blocked_output;
 mod caller;
-mod calls_in_flight;
 mod checks;
 mod container;
 mod fixture;
 mod flags;
 mod mid_tier;
 mod registry_away;
+mod requests_in_flight;
 mod shutdown;
 mod streams;
 mod supervisor;

@@ -30,7 +30,7 @@ struct Shop {
 
 /// Visitors that call the storefront. Each stops at its first error.
 struct Load {
-    calls: Arc<AtomicU64>,
+    requests: Arc<AtomicU64>,
     visitors: Vec<JoinHandle<()>>,
 }
 
@@ -96,34 +96,34 @@ impl Shop {
     }
 
     fn start_load(&self) -> Load {
-        let calls = Arc::new(AtomicU64::new(0));
-        let visit = |http: ClientWithMiddleware, calls: Arc<AtomicU64>| async move {
+        let requests = Arc::new(AtomicU64::new(0));
+        let visit = |http: ClientWithMiddleware, requests: Arc<AtomicU64>| async move {
             let mut ticks = interval(Duration::from_millis(30));
             loop {
                 ticks.tick().await;
                 assert_eq!(get_item(&http).await.unwrap(), r#"{"units":2,"cents":799}"#);
-                calls.fetch_add(1, Ordering::Relaxed);
+                requests.fetch_add(1, Ordering::Relaxed);
             }
         };
         let visitors = (0..4)
             .map(|_| {
                 self.runtime
-                    .spawn(visit(self.http.clone(), Arc::clone(&calls)))
+                    .spawn(visit(self.http.clone(), Arc::clone(&requests)))
             })
             .collect();
-        Load { calls, visitors }
+        Load { requests, visitors }
     }
 }
 
 impl Load {
     fn assert_continues(&self) {
-        let goal = self.calls.load(Ordering::Relaxed) + 50;
+        let goal = self.requests.load(Ordering::Relaxed) + 50;
         wait_until("more calls", || {
             assert!(
                 !self.visitors.iter().any(JoinHandle::is_finished),
                 "a call has failed"
             );
-            (self.calls.load(Ordering::Relaxed) >= goal).then_some(())
+            (self.requests.load(Ordering::Relaxed) >= goal).then_some(())
         });
     }
 }
@@ -155,7 +155,7 @@ fn releases_fail_no_call(has_tls: bool) {
     load.assert_continues();
 
     for_each_service(&shop, "rollback", "--wait");
-    for_each_service(&shop, "teardown", "--quiet 1s --wait");
+    for_each_service(&shop, "teardown", "--idle-for 1s --wait");
     for mut process in new {
         assert!(process.wait().success());
     }

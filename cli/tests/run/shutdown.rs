@@ -46,7 +46,7 @@ async fn caller_without_ack_is_named_and_not_waited_for_after_the_drain_timeout(
     let ready = caller.until(Some(Status::Ready)).await;
     caller.confirm(ready.revision).await;
     supervisor.signal(Signal::INT);
-    let message = supervisor.event("not_acked").await;
+    let message = supervisor.event("drain_unacknowledged").await;
     assert!(message.contains(NAME), "{message}");
     program.until("signal TERM").await;
     program.tell("exit 0").await;
@@ -170,7 +170,7 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
         service: SERVICE.into(),
         group: "v2".into(),
         predecessors: false,
-        quiet: Some(std::time::Duration::ZERO),
+        idle_for: Some(std::time::Duration::ZERO),
         end_streams_after: None,
         ignore_alarms: false,
         expected_route_revision: None,
@@ -192,7 +192,7 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     let flags = ["--group", "v2", "--stop-timeout", "100ms"];
     let mut supervisor = Supervisor::start(fixture.command(&flags));
     assert_eq!(supervisor.ended().await, 1);
-    assert_eq!(supervisor.error_reason.as_deref(), Some("refused"));
+    assert_eq!(supervisor.error_reason.as_deref(), Some("rejected"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

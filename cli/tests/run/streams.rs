@@ -88,7 +88,7 @@ impl Scene {
 #[tokio::test(flavor = "multi_thread")]
 async fn teardown_gives_open_stream_time_to_end() {
     let mut scene = Scene::open().await;
-    let (code, told) = scene.tear_down(&["--quiet", "0s"]).await;
+    let (code, told) = scene.tear_down(&["--idle-for", "0s"]).await;
     assert_eq!(code, Some(3), "{told}");
     let reason = "1 call in flight from 1 caller: \"chat\" (1)";
     assert!(told.contains(reason), "{told}");

@@ -66,7 +66,7 @@ impl Supervisor {
         }
         let event = told["event"].as_str()?.to_owned();
         // Whether and when these events come depends on the timing of the checks.
-        if !["announced", "calls_open"].contains(&event.as_str()) {
+        if !["announced", "requests_in_flight"].contains(&event.as_str()) {
             self.events.push(event.clone());
         }
         Some((event, told["message"].as_str()?.to_owned()))

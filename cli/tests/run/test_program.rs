@@ -237,7 +237,7 @@ async fn serve(
     let options = AcceptOptions {
         protocols: &["http/1.1"],
         allow_anonymous: true,
-        allow_plain_text: false,
+        allow_plaintext: false,
     };
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {

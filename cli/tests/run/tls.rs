@@ -50,7 +50,7 @@ async fn alarm_lasts_until_the_program_serves_the_new_certificate() {
     let status = async || cluster_status(&fixture.cluster).await;
     let alarm = "instance catalog/a serves a certificate that ends";
     eventually("the alarm", &status, |text| text.contains(alarm)).await;
-    supervisor.event("certificate_ending").await;
+    supervisor.event("certificate_expiring").await;
 
     certificates.issue(ROLE, SystemTime::now(), 10 * HOUR, loaded);
     supervisor.event("certificate_renewed").await;

@@ -47,7 +47,7 @@ impl Traffic {
     }
 
     /// Waits until the calls that are in flight now have ended.
-    async fn await_calls_in_flight(&self) {
+    async fn await_requests_in_flight(&self) {
         let counts = || {
             self.answered
                 .iter()
@@ -114,18 +114,18 @@ async fn replace_one_by_one(group_of: impl Fn(usize) -> String) -> Fixture {
     let (mut old, mut old_program) = start(&fixture, 0, &group_of(0)).await;
     let traffic = Traffic::begin(&fixture.cluster.endpoints()).await;
     for id in 1..=RELEASES {
-        traffic.await_calls_in_flight().await;
+        traffic.await_requests_in_flight().await;
         let (new, new_program) = start(&fixture, id, &group_of(id)).await;
         old.signal(Signal::TERM);
         old_program.until("signal TERM").await;
         // Like a real server, the program answers its open calls before it ends.
-        traffic.await_calls_in_flight().await;
+        traffic.await_requests_in_flight().await;
         old_program.tell("exit 0").await;
         assert_eq!(old.ended().await, 0);
         assert_eq!(old.count("drained"), 1, "{:?}", old.events);
         (old, old_program) = (new, new_program);
     }
-    traffic.await_calls_in_flight().await;
+    traffic.await_requests_in_flight().await;
     assert_eq!(traffic.end().await, Vec::<String>::new());
     assert_eq!(fixture.instances().await.len(), 1);
     drop((old, old_program));

@@ -52,7 +52,7 @@ pub struct PlanArgs {
 #[command(next_help_heading = "Signals")]
 pub struct SignalArgs {
     /// Change the threshold of a signal: its ratio to the control, such as latency=1.5x, or its
-    /// margin, such as latency=+20ms or failures=+1%. `--dry-run` lists the signals
+    /// margin, such as latency=+20ms or error-rate=+1%. `--dry-run` lists the signals
     #[arg(
         long = "threshold",
         value_name = "SIGNAL=VALUE,...",
@@ -66,7 +66,7 @@ pub struct SignalArgs {
     if_no_data: Option<IfNoData>,
 
     /// Signals that do not count, such as latency, or single methods or traits of them, such as
-    /// 'successes:GET /items' or 'responses:field price'
+    /// 'success-rate:GET /items' or 'responses:field price'
     #[arg(long, value_name = "SIGNAL[:METHOD],...", value_delimiter = ',')]
     ignore: Vec<wire::IgnoreRule>,
 

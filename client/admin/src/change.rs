@@ -167,7 +167,7 @@ pub struct Teardown {
     pub predecessors: bool,
     /// The group must have had no calls for this time. `None`: 30 seconds, or 0 with
     /// `end_streams_after`.
-    pub quiet: Option<Duration>,
+    pub idle_for: Option<Duration>,
     /// Ask the instances to shut down when no call is in flight, but at the latest after this time.
     /// `None`: refuse the teardown while calls are in flight.
     pub end_streams_after: Option<Duration>,

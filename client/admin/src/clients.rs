@@ -9,13 +9,13 @@ use crate::stubs::cluster;
 impl AdminClient {
     /// The clients of all replicas, and those that were connected without TLS within the last day.
     ///
-    /// With `plain_text_only`, it returns only clients without TLS.
+    /// With `plaintext_only`, it returns only clients without TLS.
     ///
     /// # Errors
     /// [`AdminClient`] lists the errors.
-    pub async fn clients(&self, plain_text_only: bool) -> Result<wire::ListClientsResponse, Error> {
+    pub async fn clients(&self, plaintext_only: bool) -> Result<wire::ListClientsResponse, Error> {
         self.read("ListClients", |channel| async move {
-            let request = wire::ListClientsRequest { plain_text_only };
+            let request = wire::ListClientsRequest { plaintext_only };
             cluster(channel).list_clients(request).await
         })
         .await

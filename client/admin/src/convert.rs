@@ -88,7 +88,7 @@ pub(crate) fn teardown_to_wire(teardown: &Teardown) -> Result<wire::TeardownRequ
         group,
         replaced_by,
         expected_route_revision: teardown.expected_route_revision,
-        quiet: duration_to_wire("quiet", teardown.quiet)?,
+        idle_for: duration_to_wire("idle_for", teardown.idle_for)?,
         options: None,
         end_streams_after: duration_to_wire("end_streams_after", teardown.end_streams_after)?,
         ignore_alarms: teardown.ignore_alarms,

@@ -39,7 +39,7 @@ pub struct Plan {
     pub pause_at_basis_points: Vec<u32>,
     /// Pause when any step has passed, with the cause [`Check`](wire::RolloutCause::Check).
     pub pause_for_checks: bool,
-    /// Threshold overrides, which can be parsed from text such as `latency=1.5x` or `failures=+1%`.
+    /// Threshold overrides, which can be parsed from text such as `latency=1.5x` or `error-rate=+1%`.
     pub thresholds: Vec<wire::SignalThreshold>,
     /// What happens if a step has not passed in time. Default: the rollout is held.
     pub if_held: wire::IfHeld,
@@ -55,7 +55,7 @@ pub struct Plan {
     /// Whether the service may get calls that ignore the weights.
     pub allow_bypass: bool,
     /// The signals that do not count, such as `latency`, or single methods of them, such as
-    /// `successes:GET /items`.
+    /// `success-rate:GET /items`.
     pub ignore: Vec<wire::IgnoreRule>,
     /// The time limit of a deploy job's check, 1 s to 24 h. Default: 5 minutes.
     pub check_timeout: Option<Duration>,
@@ -129,15 +129,15 @@ impl AdminClient {
     /// [`Error::NotFound`]: the service has no rollout. [`Error::Conflict`]: the rollout does not
     /// meet a condition of `steering`. [`Error::Refused`]: it has ended. [`AdminClient`] lists the
     /// other errors.
-    pub async fn steer_rollout(
+    pub async fn update_rollout(
         &self,
         steering: &Steering,
         options: &ChangeOptions,
-    ) -> Result<wire::SteerRolloutResponse, Error> {
+    ) -> Result<wire::UpdateRolloutResponse, Error> {
         let is_pinned = steering.expected_id.is_some() || steering.checked_step.is_some();
         let insists = steering.action == wire::RolloutAction::Abort && !is_pinned;
-        self.change_or_insist("SteerRollout", options, insists, |channel, options| {
-            let request = wire::SteerRolloutRequest {
+        self.change_or_insist("UpdateRollout", options, insists, |channel, options| {
+            let request = wire::UpdateRolloutRequest {
                 service: steering.service.clone(),
                 action: steering.action.into(),
                 expected_id: steering.expected_id.unwrap_or(0),
@@ -146,7 +146,7 @@ impl AdminClient {
                 check_output: steering.check_output.clone(),
                 options: Some(options),
             };
-            async move { rollouts(channel).steer_rollout(request).await }
+            async move { rollouts(channel).update_rollout(request).await }
         })
         .await
     }

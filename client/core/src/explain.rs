@@ -70,7 +70,7 @@ pub enum Note {
     SuspectsOnly,
     /// The group takes calls of a group that cannot be reached: its share exceeds its weight by
     /// more than one basis point.
-    TakesOver,
+    Failover,
 }
 
 /// The state of one instance, and whether this process sends calls to it.
@@ -117,9 +117,9 @@ pub struct InstanceExplanation {
 #[non_exhaustive]
 pub enum Verdict {
     /// The instance takes calls of its group.
-    Takes,
+    Active,
     /// The instance takes calls for which the caller's zone has no capacity.
-    TakesFromOtherZones,
+    Spillover,
     /// The group of the instance gets no calls now.
     GroupHasNoShare,
     /// The instance is STARTING.
@@ -163,7 +163,7 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
             // 0.
             let by_rule = || Some(self.rule_picker(&group.name)?.localities(0));
             let localities = by_weight.or_else(by_rule);
-            let gets_calls = localities.is_some();
+            let gets_requests = localities.is_some();
             let localities: BTreeMap<&str, Locality> = localities
                 .into_iter()
                 .flatten()
@@ -172,7 +172,7 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
 
             let instances = group.instances.iter().map(|instance| {
                 let endpoint = endpoints.get(&*instance.id).copied();
-                let verdict = verdict(instance, endpoint, gets_calls, &localities);
+                let verdict = verdict(instance, endpoint, gets_requests, &localities);
                 explain_instance(instance, endpoint, verdict, now)
             });
 
@@ -221,7 +221,7 @@ fn explain_instance<C: Connection>(
 fn verdict<C: Connection>(
     instance: &Instance,
     endpoint: Option<&Arc<Endpoint<C>>>,
-    group_gets_calls: bool,
+    group_gets_requests: bool,
     localities: &BTreeMap<&str, Locality>,
 ) -> Verdict {
     let Some(endpoint) = endpoint else {
@@ -246,10 +246,10 @@ fn verdict<C: Connection>(
     }
 
     match localities.get(&*instance.id) {
-        _ if !group_gets_calls => Verdict::GroupHasNoShare,
+        _ if !group_gets_requests => Verdict::GroupHasNoShare,
         Some(_) if !endpoint.stats().is_available() => Verdict::NoFreeStream,
-        Some(Locality::Local) => Verdict::Takes,
-        Some(Locality::Spillover) => Verdict::TakesFromOtherZones,
+        Some(Locality::Local) => Verdict::Active,
+        Some(Locality::Spillover) => Verdict::Spillover,
         Some(Locality::Unused) => Verdict::OtherZone,
         None if endpoint.is_ejected() => Verdict::Ejected,
         None if instance.status == InstanceStatus::Suspect => Verdict::Suspect,
@@ -282,7 +282,7 @@ fn note<C: Connection>(
     } else if has_only_suspects {
         Some(Note::SuspectsOnly)
     } else if share * 10_000.0 > f64::from(group.weight) + 1.0 {
-        Some(Note::TakesOver)
+        Some(Note::Failover)
     } else {
         None
     }
@@ -379,7 +379,7 @@ impl fmt::Display for Note {
                 "less than half is READY and not ejected, so all that are connected take calls"
             }
             Self::SuspectsOnly => "no READY instance is connected, so SUSPECT ones take calls",
-            Self::TakesOver => "gets calls of a group that cannot take them",
+            Self::Failover => "gets calls of a group that cannot take them",
         })
     }
 }
@@ -387,8 +387,8 @@ impl fmt::Display for Note {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Takes => "takes calls",
-            Self::TakesFromOtherZones => "takes calls that leave the caller's zone",
+            Self::Active => "takes calls",
+            Self::Spillover => "takes calls that leave the caller's zone",
             Self::GroupHasNoShare => "no: its group has no share",
             Self::NotReady => "no: it is not READY",
             Self::Draining => "no: it is draining",

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-pub use self::group_load::OpenCall;
+pub use self::group_load::InFlightRequest;
 use self::group_load::{Counts, Errors};
 pub(crate) use self::group_load::{GroupLoad, GroupReport};
 pub use self::upload::Upload;
@@ -38,7 +38,7 @@ type Groups = BTreeMap<(Arc<str>, bool), Arc<GroupLoad>>;
 /// A call that waits for its first instance. If it is dropped without an instance, it counts as an
 /// error.
 #[derive(Debug)]
-pub struct WaitingCall<'a> {
+pub struct WaitingRequest<'a> {
     loads: Option<&'a Loads>,
     rule_group: Option<Arc<str>>,
 }
@@ -75,17 +75,17 @@ impl Loads {
     /// Records that a call waits for an instance. Set `counts` if the call was not sent to any
     /// instance before: only then is it an error if no instance is found. `rule_group` is set if a
     /// rule routes the call.
-    pub fn wait(&self, counts: bool, rule_group: Option<Arc<str>>) -> WaitingCall<'_> {
-        WaitingCall {
+    pub fn wait(&self, counts: bool, rule_group: Option<Arc<str>>) -> WaitingRequest<'_> {
+        WaitingRequest {
             loads: counts.then_some(self),
             rule_group,
         }
     }
 
     /// Records a call that no instance accepted. If a rule routed it, it counts for that group.
-    pub fn call_refused(&self, rule_group: Option<&Arc<str>>) {
+    pub fn request_refused(&self, rule_group: Option<&Arc<str>>) {
         if let Some(group) = rule_group {
-            self.by_rule(group).call_refused();
+            self.by_rule(group).request_refused();
         } else {
             self.no_instance.fetch_add(1, Ordering::Relaxed);
         }
@@ -159,13 +159,13 @@ impl Loads {
             }
         }
 
-        let calls = self.no_instance.swap(0, Ordering::Relaxed);
-        if calls > 0 {
+        let requests = self.no_instance.swap(0, Ordering::Relaxed);
+        if requests > 0 {
             reports.push(GroupReport {
                 counts: Counts {
-                    calls,
+                    requests,
                     errors: Errors {
-                        failed: calls,
+                        failed: requests,
                         ..Errors::default()
                     },
                     ..Counts::default()
@@ -188,19 +188,19 @@ fn in_flight(groups: &Groups, group: &Arc<str>) -> u32 {
     both.map(|(_, load)| load.in_flight()).sum()
 }
 
-// === impl WaitingCall ===
+// === impl WaitingRequest ===
 
-impl WaitingCall<'_> {
+impl WaitingRequest<'_> {
     /// Call it when the call has an instance.
     pub fn found(mut self) {
         self.loads = None;
     }
 }
 
-impl Drop for WaitingCall<'_> {
+impl Drop for WaitingRequest<'_> {
     fn drop(&mut self) {
         if let Some(loads) = self.loads {
-            loads.call_refused(self.rule_group.as_ref());
+            loads.request_refused(self.rule_group.as_ref());
         }
     }
 }

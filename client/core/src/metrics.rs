@@ -14,13 +14,13 @@ use crate::outcome::Outcome;
 /// Calls to one group.
 #[derive(Debug)]
 pub(crate) struct GroupMetrics {
-    calls: CallCounters,
+    requests: RequestCounters,
     seconds: Histogram,
 }
 
 /// Calls by outcome.
 #[derive(Debug, Clone)]
-pub(crate) struct CallCounters {
+pub(crate) struct RequestCounters {
     success: Counter,
     client_error: Counter,
     failure: Counter,
@@ -53,24 +53,24 @@ impl GroupMetrics {
     pub(crate) fn new(service: &Arc<str>, group: &Arc<str>) -> Self {
         let labels = group_labels(service, group);
         Self {
-            calls: CallCounters::new("trimtab_client_calls_total", &labels),
-            seconds: histogram!("trimtab_client_call_seconds", labels),
+            requests: RequestCounters::new("trimtab_client_requests_total", &labels),
+            seconds: histogram!("trimtab_client_request_duration_seconds", labels),
         }
     }
 
     pub(crate) fn record(&self, outcome: Outcome, latency: Duration) {
-        self.calls.record(outcome);
+        self.requests.record(outcome);
         self.seconds.record(latency);
     }
 }
 
-// === impl CallCounters ===
+// === impl RequestCounters ===
 
-impl CallCounters {
+impl RequestCounters {
     /// Counters of one instance.
     pub(crate) fn for_instance(service: &Arc<str>, group: &Arc<str>, id: &Arc<str>) -> Self {
         let labels = with_label(&group_labels(service, group), "instance", Arc::clone(id));
-        Self::new("trimtab_client_instance_calls_total", &labels)
+        Self::new("trimtab_client_instance_requests_total", &labels)
     }
 
     fn new(name: &'static str, labels: &[Label]) -> Self {
@@ -80,7 +80,7 @@ impl CallCounters {
             client_error: counter("client_error"),
             failure: counter("failure"),
             overloaded: counter("overloaded"),
-            cancelled: counter("cancelled"),
+            cancelled: counter("canceled"),
         }
     }
 
@@ -125,7 +125,7 @@ impl EndpointSetMetrics {
         let service = vec![Label::new("service", Arc::clone(&self.service))];
         gauge!("trimtab_client_revision", service.clone()).set(revision as f64);
         let unreachable = f64::from(unreachable_weight) / 10_000.0;
-        gauge!("trimtab_client_unreachable_share", service).set(unreachable);
+        gauge!("trimtab_client_unreachable_weight_ratio", service).set(unreachable);
 
         let gone = self
             .groups
@@ -153,8 +153,8 @@ impl EndpointSetMetrics {
             gauge!("trimtab_client_instances", labels).set(count as f64);
         }
 
-        gauge!("trimtab_client_ejected", labels.clone()).set(counts.ejected as f64);
-        gauge!("trimtab_client_panic", labels).set(f64::from(u8::from(counts.in_panic)));
+        gauge!("trimtab_client_ejected_instances", labels.clone()).set(counts.ejected as f64);
+        gauge!("trimtab_client_panic_mode", labels).set(f64::from(u8::from(counts.in_panic)));
     }
 }
 

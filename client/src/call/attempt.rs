@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::Span;
 use tracing::field::Empty;
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 
 use crate::call::status_details::drop_unreadable;
 use crate::endpoint::failure::{Failure, PendingResponse};

@@ -4,7 +4,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tonic::Code;
-use trimtab_proto::calls::{self, Status};
+use trimtab_proto::requests::{self, Status};
 
 use crate::call::deadline::Limit;
 use crate::endpoint::Outcome;
@@ -25,10 +25,10 @@ fn grpc_status(headers: &HeaderMap, limit: Option<Limit>) -> Option<Status> {
 fn outcome_of(status: Status) -> Outcome {
     match status.outcome() {
         _ if status.is_overload() => Outcome::Overloaded,
-        calls::Outcome::Success | calls::Outcome::Redirect => Outcome::Success,
-        calls::Outcome::ClientError => Outcome::ClientError,
-        calls::Outcome::Failure => Outcome::Failure,
-        calls::Outcome::Cancelled => Outcome::Cancelled,
+        requests::Outcome::Success | requests::Outcome::Redirect => Outcome::Success,
+        requests::Outcome::ClientError => Outcome::ClientError,
+        requests::Outcome::Failure => Outcome::Failure,
+        requests::Outcome::Cancelled => Outcome::Cancelled,
     }
 }
 

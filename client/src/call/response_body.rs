@@ -11,7 +11,7 @@ use http::{HeaderMap, Version, response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
-use trimtab_proto::calls;
+use trimtab_proto::requests;
 
 use crate::call::classify::{self, is_grpc};
 use crate::call::deadline::Limit;
@@ -78,7 +78,7 @@ impl ResponseBody {
     }
 
     /// Keeps the call in flight until `closed` returns. A WebSocket continues after its response.
-    pub(crate) fn end_call_after(&mut self, closed: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn end_request_after(&mut self, closed: impl Future<Output = ()> + Send + 'static) {
         let in_flight = self.in_flight.take();
         let channel = Arc::clone(&self.channel);
         self.channel.runtime().spawn(async move {
@@ -97,7 +97,7 @@ impl ResponseBody {
     }
 
     /// Ends the call with this status and outcome, unless the response headers have decided them.
-    fn end_with(&mut self, status: calls::Status, outcome: Outcome) {
+    fn end_with(&mut self, status: requests::Status, outcome: Outcome) {
         if self.outcome.is_none()
             && let Some(in_flight) = &mut self.in_flight
         {
@@ -162,7 +162,7 @@ impl ResponseBody {
     }
 
     /// Ends the call. Returns the error for an exceeded deadline.
-    fn end_late(&mut self, status: calls::Status, outcome: Outcome) -> Error {
+    fn end_late(&mut self, status: requests::Status, outcome: Outcome) -> Error {
         let address = self.address();
         let service = self.channel.service();
         let error = Error::Deadline {
@@ -204,9 +204,9 @@ impl Body for ResponseBody {
         if this.is_late(&polled, cx) {
             let error = match polled {
                 // The instance has not sent the rest in time.
-                Poll::Pending => this.end_late(calls::Status::TIMEOUT, Outcome::Failure),
+                Poll::Pending => this.end_late(requests::Status::TIMEOUT, Outcome::Failure),
                 // Data is there, so the instance is not blamed. The caller may read too slowly.
-                Poll::Ready(_) => this.end_late(calls::Status::STREAM_CLOSED, Outcome::Success),
+                Poll::Ready(_) => this.end_late(requests::Status::STREAM_CLOSED, Outcome::Success),
             };
             return Poll::Ready(Some(Err(error)));
         }

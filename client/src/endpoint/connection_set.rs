@@ -71,7 +71,7 @@ struct Connection {
     sender: Option<SendRequest<Body>>,
     spawner: Spawner,
     /// The number of calls in flight.
-    calls: u32,
+    requests: u32,
     /// The number of concurrent calls that the server allows.
     limit: u32,
     idle_seconds: u32,
@@ -153,7 +153,7 @@ impl ConnectionSet {
                 id,
                 sender: Some(sender),
                 spawner,
-                calls: 0,
+                requests: 0,
                 limit: u32::try_from(limit).unwrap_or(u32::MAX),
                 idle_seconds: 0,
                 _counted: Counted::new(),
@@ -189,7 +189,7 @@ impl ConnectionSet {
         let id = connection.id;
         let sender = connection.sender.clone()?;
 
-        connection.calls += 1;
+        connection.requests += 1;
         state.was_called = true;
         state.was_used = true;
         self.publish(&state);
@@ -259,16 +259,16 @@ impl ConnectionSet {
     /// whether there were calls since the last time.
     pub(crate) fn tick(&self) -> bool {
         self.change(|state| {
-            let has_calls = state
+            let has_requests = state
                 .connections
                 .iter()
-                .any(|connection| connection.calls > 0);
+                .any(|connection| connection.requests > 0);
 
             let connections = state.connections.iter_mut();
             let open = connections.filter(|connection| connection.sender.is_some());
             // The first connection stays open, for the next call.
             for connection in open.skip(1) {
-                connection.idle_seconds = match connection.calls {
+                connection.idle_seconds = match connection.requests {
                     0 => connection.idle_seconds + 1,
                     _ => 0,
                 };
@@ -277,7 +277,7 @@ impl ConnectionSet {
                 }
             }
 
-            std::mem::take(&mut state.was_called) || has_calls
+            std::mem::take(&mut state.was_called) || has_requests
         })
     }
 
@@ -291,7 +291,7 @@ impl ConnectionSet {
         let changed = change(&mut state);
         state
             .connections
-            .retain(|connection| connection.sender.is_some() || connection.calls > 0);
+            .retain(|connection| connection.sender.is_some() || connection.requests > 0);
         self.publish(&state);
         changed
     }
@@ -359,7 +359,7 @@ impl State {
 impl Connection {
     /// The number of free streams. 0 while the server allows fewer calls than are in flight.
     fn free(&self) -> u32 {
-        self.limit.saturating_sub(self.calls)
+        self.limit.saturating_sub(self.requests)
     }
 }
 
@@ -376,7 +376,7 @@ impl StreamPermit {
 impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.set
-            .change_connection(self.id, |connection| connection.calls -= 1);
+            .change_connection(self.id, |connection| connection.requests -= 1);
     }
 }
 
@@ -483,12 +483,12 @@ mod tests {
         let (set, _) = set();
         connect(&set, 1).await;
         connect(&set, 1).await;
-        let calls = [set.acquire().unwrap(), set.acquire().unwrap()];
+        let requests = [set.acquire().unwrap(), set.acquire().unwrap()];
         for _ in 0..IDLE_SECONDS_MAX {
             assert!(set.tick());
         }
         assert_eq!(set.state().open().count(), 2);
-        drop(calls);
+        drop(requests);
         for _ in 0..IDLE_SECONDS_MAX {
             assert!(!set.tick());
         }

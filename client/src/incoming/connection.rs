@@ -21,7 +21,7 @@ pub struct IncomingConnection {
     stream: ServerStream,
     caller: Caller,
     /// Set for a caller without TLS at an instance with TLS: whether that is still allowed.
-    pub(super) allow_plain_text: Option<Arc<AtomicBool>>,
+    pub(super) allow_plaintext: Option<Arc<AtomicBool>>,
     state: Arc<State>,
     _monitor: AbortOnDropHandle<()>,
 }
@@ -85,7 +85,7 @@ impl IncomingConnection {
         Self {
             stream,
             caller,
-            allow_plain_text: None,
+            allow_plaintext: None,
             state,
             _monitor: AbortOnDropHandle::new(monitor),
         }
@@ -106,7 +106,7 @@ impl IncomingConnection {
         waker.register(cx.waker());
 
         let needs_tls = self
-            .allow_plain_text
+            .allow_plaintext
             .as_ref()
             .is_some_and(|allowed| !allowed.load(Ordering::Relaxed));
         if needs_tls || self.state.is_ended.load(Ordering::Acquire) {

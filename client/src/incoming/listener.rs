@@ -79,7 +79,7 @@ pub struct Incoming {
 pub(crate) struct ServerTls {
     pub(crate) credentials: Credentials,
     /// Whether the replicas accept clients without TLS. The instance then does the same.
-    pub(crate) allow_plain_text: Arc<AtomicBool>,
+    pub(crate) allow_plaintext: Arc<AtomicBool>,
     /// `None`: all callers with a valid certificate are allowed.
     pub(crate) allow: Option<AllowCaller>,
 }
@@ -203,7 +203,7 @@ impl Incoming {
         };
         let aborted = self.connections.abort.clone().cancelled_owned();
         IncomingConnection::new(
-            tls::plain_text(socket),
+            tls::plaintext(socket),
             caller,
             &self.connections.open,
             aborted,
@@ -278,8 +278,8 @@ async fn handshake(
     connections: Connections,
 ) -> io::Result<Secured> {
     // With `allow`, callers without TLS are refused, because they have no identity to check.
-    let allow_plain_text = tls.allow.is_none() && tls.allow_plain_text.load(Ordering::Relaxed);
-    let accepting = tls::accept(socket, tls.credentials, allow_plain_text);
+    let allow_plaintext = tls.allow.is_none() && tls.allow_plaintext.load(Ordering::Relaxed);
+    let accepting = tls::accept(socket, tls.credentials, allow_plaintext);
     let accepted = timeout(HANDSHAKE_TIMEOUT, accepting).await??;
 
     let identity = accepted.identity;
@@ -304,7 +304,7 @@ async fn handshake(
     let caller = Caller { address, identity };
     let mut connection = IncomingConnection::new(accepted.stream, caller, &connections.open, end);
     if connection.caller().identity.is_none() {
-        connection.allow_plain_text = Some(tls.allow_plain_text);
+        connection.allow_plaintext = Some(tls.allow_plaintext);
     }
     Ok(Secured { connection, evict })
 }
@@ -364,7 +364,7 @@ mod tests {
         let accepted = async {
             let tls = ServerTls {
                 credentials: catalog_credentials.clone(),
-                allow_plain_text: Arc::default(),
+                allow_plaintext: Arc::default(),
                 allow: None,
             };
             let mut incoming = Incoming::new(listener, Some(tls));

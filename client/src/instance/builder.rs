@@ -298,7 +298,7 @@ impl InstanceBuilder {
 
         Ok(Some(ServerTls {
             credentials,
-            allow_plain_text: Arc::clone(&self.client.leases().allow_plain_text),
+            allow_plaintext: Arc::clone(&self.client.leases().allow_plaintext),
             allow: self.allow.clone(),
         }))
     }

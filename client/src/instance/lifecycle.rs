@@ -139,14 +139,14 @@ impl Instance {
         let server = server(self.incoming, Shutdown::new(drained.clone())).into_future();
         let serving = async {
             let mut served = Ok(());
-            let last_calls = async {
+            let last_requests = async {
                 served = server.await.map_err(|error| Error::Serve(error.into()));
                 server_ended.cancel();
                 // The server has not waited for upgraded connections, such as WebSockets.
                 connections.open.wait().await;
             };
             tokio::select! {
-                () = last_calls => {}
+                () = last_requests => {}
                 () = drained.cancelled().then(|()| sleep(self.grace_period)) => tracing::warn!(
                     connections = connections.open.len(),
                     grace_period = ?self.grace_period,

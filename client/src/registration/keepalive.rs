@@ -282,9 +282,9 @@ impl<'a> KeepaliveStream<'a> {
             self.unanswered_since.get_or_insert(now);
             let request = wire::KeepaliveRequest {
                 leases: due,
-                served_certificate_ends: self
+                served_certificate_expires_at: self
                     .leases
-                    .served_certificate_ends
+                    .served_certificate_expires_at
                     .load(Ordering::Relaxed),
             };
             if sender.try_send(request).is_err() {
@@ -322,8 +322,8 @@ impl<'a> KeepaliveStream<'a> {
         if let Some(revoked) = &response.revoked {
             self.replicas.set_revoked(revoked);
         }
-        let allow_plain_text = &self.leases.allow_plain_text;
-        allow_plain_text.store(response.allow_plain_text, Ordering::Relaxed);
+        let allow_plaintext = &self.leases.allow_plaintext;
+        allow_plaintext.store(response.allow_plaintext, Ordering::Relaxed);
         for route in response.routes {
             self.leases.route_received(route, response.restored_from);
         }

@@ -28,9 +28,9 @@ pub(crate) struct Leases {
     /// The cluster that granted the leases; 0: not known yet.
     cluster: AtomicU64,
     /// Whether the replicas accept clients without TLS, although they have TLS.
-    pub(crate) allow_plain_text: Arc<AtomicBool>,
+    pub(crate) allow_plaintext: Arc<AtomicBool>,
     /// The expiry of a served certificate that is due for renewal, in seconds since 1970; 0: none.
-    pub(super) served_certificate_ends: AtomicU64,
+    pub(super) served_certificate_expires_at: AtomicU64,
     /// The newest route of each service, by its name.
     known_routes: Mutex<BTreeMap<String, KnownRoute>>,
     /// The last error while no replica answers keepalives.
@@ -133,8 +133,9 @@ impl Leases {
     }
 
     /// Sets the end of the served certificate, and sends it with the keepalives at once.
-    pub(crate) fn set_served_certificate_ends(&self, ends: u64) {
-        self.served_certificate_ends.store(ends, Ordering::Relaxed);
+    pub(crate) fn set_served_certificate_expires_at(&self, ends: u64) {
+        self.served_certificate_expires_at
+            .store(ends, Ordering::Relaxed);
         for lease in self.lock().values() {
             lease.grant().next_keepalive = None;
         }
@@ -202,7 +203,7 @@ impl Leases {
     pub(super) fn known_route(&self, service: &str) -> Option<wire::KnownRoute> {
         let known = self.known_routes().get(service)?.clone();
         Some(wire::KnownRoute {
-            told_ago: known.received.elapsed().try_into().ok(),
+            age: known.received.elapsed().try_into().ok(),
             ..known.route
         })
     }

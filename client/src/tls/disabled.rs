@@ -58,7 +58,7 @@ pub(crate) async fn connect_to_replica(
     Ok(stream)
 }
 
-pub(crate) fn plain_text(stream: TcpStream) -> ServerStream {
+pub(crate) fn plaintext(stream: TcpStream) -> ServerStream {
     stream
 }
 

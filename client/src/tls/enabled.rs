@@ -75,7 +75,7 @@ pub(crate) async fn connect_to_replica(
 }
 
 /// Wraps a connection to an instance that serves no TLS.
-pub(crate) fn plain_text(stream: TcpStream) -> ServerStream {
+pub(crate) fn plaintext(stream: TcpStream) -> ServerStream {
     Either::Right(stream)
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn socket(stream: &ServerStream) -> &TcpStream {
 pub(crate) async fn accept(
     stream: TcpStream,
     credentials: Credentials,
-    allow_plain_text: bool,
+    allow_plaintext: bool,
 ) -> io::Result<Accepted<ServerStream, impl Future<Output = ()>>> {
     // Subscribed before the handshake, so that no revocation is missed.
     let revoked = credentials.revoked();
@@ -99,7 +99,7 @@ pub(crate) async fn accept(
     let options = AcceptOptions {
         protocols: &["h2", "http/1.1"],
         allow_anonymous: false,
-        allow_plain_text,
+        allow_plaintext,
     };
     let (stream, certificate) = trimtab_tls::accept::accept(stream, &credentials, options).await?;
 

@@ -51,7 +51,7 @@ pub struct RegisteredInstance {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReportedLoad {
     /// The number of calls that ended.
-    pub calls: u64,
+    pub requests: u64,
     /// The number of failed calls.
     pub errors: u64,
     /// The number of responses that blame the request, such as 404.

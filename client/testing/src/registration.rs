@@ -86,7 +86,7 @@ impl Registration for FakeRegistrations {
 }
 
 fn refused(status: Status) -> BatchResult {
-    BatchResult::Refused(wire::RegisterError {
+    BatchResult::Rejected(wire::RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),
     })

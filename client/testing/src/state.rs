@@ -201,7 +201,7 @@ impl State {
                 .entry((report.service, report.group))
                 .or_default();
             let latency = report.latency_total.as_ref().and_then(parse);
-            load.calls = load.calls.saturating_add(report.calls);
+            load.requests = load.requests.saturating_add(report.requests);
             load.errors = load.errors.saturating_add(report.errors);
             load.client_errors = load.client_errors.saturating_add(report.client_errors);
             load.unreachable = load.unreachable.saturating_add(report.unreachable);

@@ -76,7 +76,7 @@ fn share_of(balancer: &Balancer, group: &str) -> f64 {
         .share
 }
 
-async fn no_retry_safe_call_fails(instances: usize) {
+async fn no_retry_safe_request_fails(instances: usize) {
     let scene = failing_canary(instances, Fault::Errs(Code::Internal)).await;
     let catalog = retry_safe(&scene.client).await;
     for item_id in 0..1_000 {
@@ -84,8 +84,8 @@ async fn no_retry_safe_call_fails(instances: usize) {
         assert_eq!(answer.group, "v1");
     }
     // First attempts follow the weights. Retries are additional calls.
-    let of_canary: u64 = scene.canary.iter().map(Instance::calls).sum();
-    let of_old: u64 = scene.old.iter().map(Instance::calls).sum();
+    let of_canary: u64 = scene.canary.iter().map(Instance::requests).sum();
+    let of_old: u64 = scene.old.iter().map(Instance::requests).sum();
     assert_eq!(of_old, 1_000 + BEFORE);
     assert!(of_canary >= 99, "{of_canary}");
     drop(scene.cluster);
@@ -93,12 +93,12 @@ async fn no_retry_safe_call_fails(instances: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_idempotent_call_fails_when_the_only_canary_instance_fails() {
-    no_retry_safe_call_fails(1).await;
+    no_retry_safe_request_fails(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_idempotent_call_fails_when_all_four_canary_instances_fail() {
-    no_retry_safe_call_fails(4).await;
+    no_retry_safe_request_fails(4).await;
 }
 
 /// The canary keeps the share that the operator set. Its only instance is not ejected, so the
@@ -116,7 +116,7 @@ async fn only_instance_of_a_canary_keeps_its_share_when_it_fails() {
         (99..=101).contains(&failed),
         "{failed} of 1,000 calls failed"
     );
-    assert_eq!(scene.canary[0].calls(), failed as u64);
+    assert_eq!(scene.canary[0].requests(), failed as u64);
     assert_eq!(share_of(&balancer, "v2"), 10.0);
     let canary = &balancer.explain().groups[1].instances[0];
     assert!(!canary.ejected);

@@ -72,6 +72,6 @@ async fn caller_keeps_its_subset_and_replaces_instances_that_are_down() {
 
     instances[lost].heal();
     eventually("the first subset", connected, |now| *now == subset).await;
-    let (calls, failures) = traffic.end().await;
-    assert!(failures.is_empty(), "of {calls}: {:?}", failures.first());
+    let (requests, failures) = traffic.end().await;
+    assert!(failures.is_empty(), "of {requests}: {:?}", failures.first());
 }

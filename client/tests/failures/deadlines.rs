@@ -25,9 +25,9 @@ async fn one_stuck() -> (Cluster, Vec<Instance>, Client) {
 /// Makes calls until one goes to the stuck instance first. Returns the duration of that call.
 async fn until_stuck(catalog: &Catalog, stuck: &Instance) -> Duration {
     loop {
-        let (before, begun) = (stuck.calls(), Instant::now());
+        let (before, begun) = (stuck.requests(), Instant::now());
         assert_eq!(get(catalog, 1).await.unwrap().instance_id, "v1-1");
-        if stuck.calls() > before {
+        if stuck.requests() > before {
             return begun.elapsed();
         }
     }
@@ -124,8 +124,11 @@ async fn first_response_of_hedged_attempts_counts() {
     let mut catalog = CatalogClient::new(service.connect().await.unwrap());
     let call = async move { catalog.get_item(GetItemRequest { item_id: 1 }).await };
     let call = tokio::spawn(call);
-    let asked = async || -> Vec<u64> { instances.iter().map(Instance::calls).collect() };
-    eventually("a call to each instance", asked, |calls| *calls == [1, 1]).await;
+    let asked = async || -> Vec<u64> { instances.iter().map(Instance::requests).collect() };
+    eventually("a call to each instance", asked, |requests| {
+        *requests == [1, 1]
+    })
+    .await;
     // The first attempt has the longer time limit.
     let first = if instances[0].time_left() > instances[1].time_left() {
         &instances[0]
@@ -152,6 +155,6 @@ async fn call_that_is_not_idempotent_has_one_attempt_until_its_deadline() {
     let took = begun.elapsed();
     assert!(is_late(&status), "{status}");
     assert!(took >= Duration::from_millis(290), "{took:?}");
-    let calls: u64 = instances.iter().map(Instance::calls).sum();
-    assert_eq!(calls, 1);
+    let requests: u64 = instances.iter().map(Instance::requests).sum();
+    assert_eq!(requests, 1);
 }

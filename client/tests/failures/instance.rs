@@ -61,8 +61,8 @@ impl Instance {
     }
 
     /// The number of calls that the instance has received.
-    pub fn calls(&self) -> u64 {
-        self.server.calls()
+    pub fn requests(&self) -> u64 {
+        self.server.requests()
     }
 
     /// The number of connections that were opened to the instance.

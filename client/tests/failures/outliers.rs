@@ -52,13 +52,13 @@ async fn plain(client: &Client) -> Catalog {
 /// number of failed calls.
 async fn until_left_out(catalog: &Catalog, instance: &Instance) -> u64 {
     let begun = Instant::now();
-    let (at_first, mut failed) = (instance.calls(), 0);
+    let (at_first, mut failed) = (instance.requests(), 0);
     loop {
-        let before = instance.calls();
+        let before = instance.requests();
         for item_id in 0..500 {
             failed += u64::from(get(catalog, item_id).await.is_err());
         }
-        let after = instance.calls();
+        let after = instance.requests();
         if after == before && after >= at_first + 5 {
             return failed;
         }
@@ -106,13 +106,15 @@ async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
         all.find(|instance| *instance.id == *instances[0].id)
             .expect("listed")
     };
-    let before = instances[0].calls();
-    let calls = async {
+    let before = instances[0].requests();
+    let requests = async {
         while stuck().consecutive_failures < 5 && !stuck().ejected {
             call(catalog.clone()).await;
         }
     };
-    timeout(WAIT_TIMEOUT, calls).await.expect("five failures");
+    timeout(WAIT_TIMEOUT, requests)
+        .await
+        .expect("five failures");
     // Outlier detection ejects the instance shortly after its last failure.
     eventually(
         "the ejection of the instance",
@@ -120,14 +122,14 @@ async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
         |ejected| *ejected,
     )
     .await;
-    assert_eq!(instances[0].calls() - before, 5);
+    assert_eq!(instances[0].requests() - before, 5);
 }
 
 const LIMIT: Duration = Duration::from_millis(200);
 
 /// The time after which callers drop a call. A dropped call counts as a failure after 8 times the
 /// usual latency. This is longer, also on a busy machine.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_calls_reach_their_deadline() {
@@ -153,13 +155,13 @@ async fn hanging_instance_is_ejected_when_its_server_enforces_the_deadline() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_callers_drop_their_calls() {
     is_left_out_when_it_hangs(async |catalog| {
-        let _ = timeout(CALL_TIMEOUT, get(&catalog, 1)).await;
+        let _ = timeout(REQUEST_TIMEOUT, get(&catalog, 1)).await;
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recovered_instance_gets_calls_again() {
+async fn recovered_instance_gets_requests_again() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 5).await;
     let brief = OutlierPolicy {
@@ -183,8 +185,8 @@ async fn recovered_instance_gets_calls_again() {
     };
     timeout(WAIT_TIMEOUT, ejection).await.expect("an ejection");
     instances[0].heal();
-    let (before, begun) = (instances[0].calls(), Instant::now());
-    while instances[0].calls() == before {
+    let (before, begun) = (instances[0].requests(), Instant::now());
+    while instances[0].requests() == before {
         get(&catalog, 1).await.unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "the instance gets no calls");
     }
@@ -208,12 +210,12 @@ async fn no_call_fails_when_half_of_six_fail_and_half_may_be_ejected() {
         instance.fail(Fault::Errs(Code::Internal));
         traffic.goes_on(1_000).await;
     }
-    let before: u64 = instances[..3].iter().map(Instance::calls).sum();
+    let before: u64 = instances[..3].iter().map(Instance::requests).sum();
     traffic.goes_on(1_000).await;
-    let after: u64 = instances[..3].iter().map(Instance::calls).sum();
+    let after: u64 = instances[..3].iter().map(Instance::requests).sum();
     assert_eq!(before, after, "the three instances are ejected");
-    let (calls, failures) = traffic.end().await;
-    assert!(failures.is_empty(), "of {calls}: {:?}", failures.first());
+    let (requests, failures) = traffic.end().await;
+    assert!(failures.is_empty(), "of {requests}: {:?}", failures.first());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -237,12 +239,12 @@ async fn group_whose_instances_all_fail_still_gets_calls() {
     for instance in &instances {
         instance.heal();
     }
-    let before: Vec<u64> = instances.iter().map(Instance::calls).collect();
+    let before: Vec<u64> = instances.iter().map(Instance::requests).collect();
     let begun = Instant::now();
     while instances
         .iter()
         .zip(&before)
-        .any(|(instance, before)| instance.calls() == *before)
+        .any(|(instance, before)| instance.requests() == *before)
     {
         get(&catalog, 1).await.unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "an instance gets no calls");

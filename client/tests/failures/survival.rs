@@ -63,11 +63,11 @@ async fn survives(
         instance.heal();
     }
     traffic.goes_on(500).await;
-    let (calls, failures) = traffic.end().await;
-    println!("{fault:?} of {faulty:?}: {calls} calls, the slowest took {slowest:?}");
+    let (requests, failures) = traffic.end().await;
+    println!("{fault:?} of {faulty:?}: {requests} calls, the slowest took {slowest:?}");
     assert!(
         failures.is_empty(),
-        "{fault:?}: {} of {calls} failed, first {:#?}",
+        "{fault:?}: {} of {requests} failed, first {:#?}",
         failures.len(),
         &failures[..failures.len().min(5)]
     );
@@ -153,6 +153,6 @@ async fn no_call_fails_when_each_of_five_fails_in_turn() {
             assert_eq!(failed, 0, "{fault:?} at {}, round {round}", instance.id);
         }
     }
-    let (calls, failures) = traffic.end().await;
-    assert!(failures.is_empty(), "of {calls}: {:?}", failures.first());
+    let (requests, failures) = traffic.end().await;
+    assert!(failures.is_empty(), "of {requests}: {:?}", failures.first());
 }

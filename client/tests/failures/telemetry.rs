@@ -124,28 +124,28 @@ async fn calls_repeats_and_ejections_are_counted_by_group() {
     for item_id in 0..100 {
         get(&catalog, item_id).await.unwrap();
     }
-    let calls = "trimtab_client_calls_total{service=catalog,group=v1,outcome=success}";
-    assert_eq!(collected.get(calls), 100.0);
-    let seconds = "trimtab_client_call_seconds{service=catalog,group=v1}";
+    let requests = "trimtab_client_requests_total{service=catalog,group=v1,outcome=success}";
+    assert_eq!(collected.get(requests), 100.0);
+    let seconds = "trimtab_client_request_duration_seconds{service=catalog,group=v1}";
     assert_eq!(collected.get(seconds), 100.0);
     let up = "trimtab_client_instances{service=catalog,group=v1,state=connected}";
     assert_eq!(collected.get(up), 2.0);
     assert_eq!(
-        collected.get("trimtab_client_unreachable_share{service=catalog}"),
+        collected.get("trimtab_client_unreachable_weight_ratio{service=catalog}"),
         0.0
     );
     let revision = collected.get("trimtab_client_revision{service=catalog}");
     assert!(revision >= 1.0, "{revision}");
 
     instances[0].fail(Fault::Errs(Code::Internal));
-    let ejected = "trimtab_client_ejected{service=catalog,group=v1}";
-    let mut calls_made = 0;
+    let ejected = "trimtab_client_ejected_instances{service=catalog,group=v1}";
+    let mut requests_made = 0;
     while collected.get(ejected) == 0.0 {
         get(&catalog, 1).await.unwrap();
-        calls_made += 1;
-        assert!(calls_made < 100_000, "it is not ejected");
+        requests_made += 1;
+        assert!(requests_made < 100_000, "it is not ejected");
     }
-    let failed = "trimtab_client_calls_total{service=catalog,group=v1,outcome=failure}";
+    let failed = "trimtab_client_requests_total{service=catalog,group=v1,outcome=failure}";
     assert!(collected.get(failed) >= 5.0);
     let retries = "trimtab_client_retries_total{service=catalog,reason=failed}";
     assert_eq!(collected.get(retries), collected.get(failed));
@@ -169,7 +169,7 @@ async fn calls_are_counted_by_instance_if_enabled() {
             get(&catalog, item_id).await.unwrap();
         }
         let counted =
-            collected.sum("trimtab_client_instance_calls_total{service=catalog,group=v1,");
+            collected.sum("trimtab_client_instance_requests_total{service=catalog,group=v1,");
         assert_eq!(counted, if wanted { 100.0 } else { 0.0 });
     }
 }

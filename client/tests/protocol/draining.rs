@@ -37,19 +37,19 @@ async fn no_call_fails_when_instances_leave_in_order() {
             let mut catalog = CatalogClient::new(balancer.clone());
             let stop = Arc::clone(&stop);
             callers.push(tokio::spawn(async move {
-                let mut calls = 0_u64;
+                let mut requests = 0_u64;
                 while !stop.load(Ordering::SeqCst) {
-                    let request = GetItemRequest { item_id: calls };
+                    let request = GetItemRequest { item_id: requests };
                     catalog.get_item(request).await.expect("no call fails");
-                    calls += 1;
+                    requests += 1;
                 }
-                calls
+                requests
             }));
         }
     }
     let last = instances.split_off(3);
     for (mut instance, registration) in instances {
-        until("more than 20 calls", || instance.calls() > 20).await;
+        until("more than 20 calls", || instance.requests() > 20).await;
         let drained = registration.drain(Duration::from_secs(20)).await.unwrap();
         assert!(drained.complete, "{drained:?}");
         instance.shut_down().await;

@@ -38,7 +38,7 @@ async fn callers_follow_and_acknowledge_published_views() {
         call(&balancer).await;
     }
     let load = |clients: &trimtab_testing::Clients| {
-        clients.load("catalog", "v1").calls == 20 && clients.load("catalog", "v2").calls == 0
+        clients.load("catalog", "v1").requests == 20 && clients.load("catalog", "v2").requests == 0
     };
     let clients = registry.until("the loads", load).await.unwrap();
     assert_eq!(
@@ -53,7 +53,7 @@ async fn callers_follow_and_acknowledge_published_views() {
         |clients: &trimtab_testing::Clients| clients.acknowledged("catalog") == Some(second);
     registry.until("the ack", confirmed).await.unwrap();
     call(&balancer).await;
-    assert_eq!(v2.iter().map(Instance::calls).sum::<u64>(), 1);
+    assert_eq!(v2.iter().map(Instance::requests).sum::<u64>(), 1);
 
     // The old group is STANDBY. It takes the calls when the new group has no instance for them.
     registry

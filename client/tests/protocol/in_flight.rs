@@ -67,13 +67,13 @@ impl Download {
     }
 }
 
-pub async fn until_in_flight(cluster: &Cluster, calls: u64) {
+pub async fn until_in_flight(cluster: &Cluster, requests: u64) {
     let operator = cluster.operator();
     let in_flight = async || {
         let status = operator.describe("catalog").await.unwrap();
         status.group("v1").unwrap().in_flight
     };
-    eventually("the calls in flight", in_flight, |found| *found == calls).await;
+    eventually("the calls in flight", in_flight, |found| *found == requests).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

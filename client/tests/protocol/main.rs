@@ -5,17 +5,17 @@
 
 mod acks;
 mod broken_instances;
-mod calls;
 mod cold_start;
 mod draining;
 mod dropped_client;
 mod fake_registry;
-mod http_calls;
+mod http_requests;
 mod in_flight;
 mod lying_registry;
 mod registration;
 mod registry;
 mod reports;
+mod requests;
 mod serving;
 mod slow_handshake;
 mod static_addresses;

@@ -130,8 +130,8 @@ impl State {
         loads
             .flatten()
             .filter(|load| load.group == group)
-            .fold((0, 0), |(calls, errors), load| {
-                (calls + load.calls, errors + load.errors)
+            .fold((0, 0), |(requests, errors), load| {
+                (requests + load.requests, errors + load.errors)
             })
     }
 

@@ -118,8 +118,8 @@ async fn http_client_reports_each_kind_of_response() {
         let limit = Duration::from_millis(response.map_or(2_000, |_| 60_000));
         let _ = timeout(limit, get).await;
 
-        let load = reported(&registry, "v1", |load| load.calls > 0).await;
-        let counts = (load.calls, load.errors, load.client_errors);
+        let load = reported(&registry, "v1", |load| load.requests > 0).await;
+        let counts = (load.requests, load.errors, load.client_errors);
         assert_eq!(counts, (1, errors, client_errors), "{response:?}");
         assert_eq!(registry.clients().instance_errors("catalog", "a"), errors);
     }
@@ -135,9 +135,9 @@ async fn unimplemented_is_a_client_error_and_no_failure() {
     for item_id in 0..40 {
         let _ = get(&catalog, item_id).await;
     }
-    let calls = releases.v2.calls();
-    let load = reported(&releases.registry, "v2", |load| load.calls == calls).await;
-    assert_eq!((load.errors, load.client_errors), (0, calls));
+    let requests = releases.v2.requests();
+    let load = reported(&releases.registry, "v2", |load| load.requests == requests).await;
+    assert_eq!((load.errors, load.client_errors), (0, requests));
 }
 
 #[tokio::test]
@@ -165,11 +165,14 @@ async fn failed_attempt_counts_and_its_retry_in_another_group_does_not() {
     for item_id in 0..40 {
         get(&catalog, item_id).await.unwrap();
     }
-    let failed = releases.v2.calls();
-    assert_eq!(releases.v1.calls(), 40);
+    let failed = releases.v2.requests();
+    assert_eq!(releases.v1.requests(), 40);
     reported(&releases.registry, "v2", |load| load.errors == failed).await;
-    let v1 = reported(&releases.registry, "v1", |load| load.calls >= 40 - failed).await;
-    assert_eq!(v1.calls, 40 - failed);
+    let v1 = reported(&releases.registry, "v1", |load| {
+        load.requests >= 40 - failed
+    })
+    .await;
+    assert_eq!(v1.requests, 40 - failed);
 }
 
 #[tokio::test]
@@ -182,7 +185,7 @@ async fn calls_without_a_timeout_fail_while_they_hang() {
         tokio::spawn(async move { get(&catalog, item_id).await });
     }
     let load = reported(&releases.registry, "v2", |load| load.errors > 0).await;
-    assert_eq!(load.calls, load.errors);
+    assert_eq!(load.requests, load.errors);
     assert!(releases.v2.in_flight() > 0);
 }
 
@@ -196,7 +199,7 @@ async fn hedges_do_not_hide_a_release_that_hangs() {
     };
     let _traffic = Traffic::start(&releases.catalog(hedged).await, 1);
     let load = reported(&releases.registry, "v2", |load| load.errors >= 5).await;
-    assert_eq!(load.calls, load.errors);
+    assert_eq!(load.requests, load.errors);
 }
 
 #[tokio::test]
@@ -211,7 +214,7 @@ async fn share_of_a_group_without_connections_is_unreachable() {
         changed.unwrap();
         let traffic = Traffic::start(&releases.catalog(|builder| builder).await, 1);
         let load = reported(&releases.registry, "v2", |load| load.unreachable >= 5).await;
-        assert_eq!(load.calls, 0);
+        assert_eq!(load.requests, 0);
         assert_eq!(
             releases
                 .registry
@@ -231,7 +234,7 @@ async fn last_calls_are_reported_when_a_balancer_or_its_process_ends() {
     let instance = Instance::start("v1", "a");
     let address = instance.address();
     cluster.register_at(1, "catalog", "v1", "a", &address).await;
-    let three_calls = async |client: &Client| {
+    let three_requests = async |client: &Client| {
         let balancer = client.service("catalog").connect().await.unwrap();
         for _ in 0..3 {
             call(&balancer).await;
@@ -239,12 +242,12 @@ async fn last_calls_are_reported_when_a_balancer_or_its_process_ends() {
         balancer
     };
     let client = Client::new(&cluster.endpoints()).unwrap();
-    drop(three_calls(&client).await);
+    drop(three_requests(&client).await);
     for mut runtime in [Builder::new_current_thread(), Builder::new_multi_thread()] {
         for outlives_runtime in [false, true] {
             let (runtime, endpoints) = (runtime.enable_all().build(), cluster.endpoints());
             let main = async move {
-                let balancer = three_calls(&Client::new(&endpoints).unwrap()).await;
+                let balancer = three_requests(&Client::new(&endpoints).unwrap()).await;
                 outlives_runtime.then_some(balancer)
             };
             let process = spawn_blocking(|| runtime.unwrap().block_on(main));
@@ -252,9 +255,9 @@ async fn last_calls_are_reported_when_a_balancer_or_its_process_ends() {
         }
     }
     let operator = cluster.operator();
-    let calls = async || {
+    let requests = async || {
         let status = operator.describe("catalog").await.unwrap();
-        status.group("v1").unwrap().calls
+        status.group("v1").unwrap().requests
     };
-    eventually("all calls", calls, |calls| *calls == 15).await;
+    eventually("all calls", requests, |requests| *requests == 15).await;
 }

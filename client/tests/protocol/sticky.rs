@@ -24,7 +24,7 @@ fn catalog(weights: &[(&str, u32)], instances: &[&Instance]) -> FakeService {
 }
 
 /// The hash bucket in the metadata of the newest call to an instance.
-fn bucket_of_call(instance: &Instance) -> Option<Bucket> {
+fn bucket_of_request(instance: &Instance) -> Option<Bucket> {
     Bucket::from_headers(instance.metadata().as_ref())
 }
 
@@ -64,7 +64,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
         .into_iter()
         .find(|instance| instance.group == groups[&7])
         .unwrap();
-    let bucket = bucket_of_call(asked).unwrap();
+    let bucket = bucket_of_request(asked).unwrap();
     assert_eq!(ask(&balancer, &bucket).await, groups[&7]);
     let picker = client.service("catalog").connect_picker().await.unwrap();
     let picked = picker.pick_for_key(&keys[7]).await.unwrap();
@@ -81,7 +81,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     picked.success();
 
     // A call without a key sends no bucket. Several calls in a row may go to one group.
-    let last_buckets = || [&v1, &v2].map(bucket_of_call);
+    let last_buckets = || [&v1, &v2].map(bucket_of_request);
     for _ in 0..100 {
         crate::watching::call(&balancer).await;
         if last_buckets() == [None, None] {
@@ -120,7 +120,7 @@ async fn explain_names_why_an_instance_gets_no_calls() {
     until("the expected verdicts", || {
         verdict(0, "gone") == Some(Verdict::NotConnected)
             && verdict(0, "s") == Some(Verdict::Suspect)
-            && verdict(0, "a") == Some(Verdict::Takes)
+            && verdict(0, "a") == Some(Verdict::Active)
             && verdict(1, "b") == Some(Verdict::GroupHasNoShare)
     })
     .await;
@@ -132,6 +132,6 @@ async fn explain_names_why_an_instance_gets_no_calls() {
     let table = explanation.to_string();
     assert!(table.contains("no: it is not connected"), "{table}");
     let json = serde_json::to_value(&explanation).unwrap();
-    assert_eq!(json["groups"][0]["instances"][0]["verdict"], "takes");
+    assert_eq!(json["groups"][0]["instances"][0]["verdict"], "active");
     assert_eq!(json["level"], "weighted");
 }

@@ -35,7 +35,7 @@ use crate::registry::{Registry, ready, view};
 /// An instance that serves TLS. The title in its responses is the identity of the caller.
 struct SecureInstance {
     server: Server,
-    calls: Arc<AtomicU64>,
+    requests: Arc<AtomicU64>,
 }
 
 struct Service(Arc<AtomicU64>);
@@ -63,8 +63,8 @@ impl SecureInstance {
 
     /// The instance does not register, so that a test can keep a registration after its end.
     fn start_with(instance: InstanceBuilder, address: &str) -> Self {
-        let calls = Arc::new(AtomicU64::new(0));
-        let service = CatalogServer::new(Service(Arc::clone(&calls)));
+        let requests = Arc::new(AtomicU64::new(0));
+        let service = CatalogServer::new(Service(Arc::clone(&requests)));
         let instance = instance.register(false).tls(true).shutdown_on(pending());
         let server = Server::with_listener(address, |listener| {
             let server = transport::Server::builder().add_service(service);
@@ -73,11 +73,11 @@ impl SecureInstance {
                 .unwrap()
                 .serve(|incoming, stop| server.serve_with_incoming_shutdown(incoming, stop))
         });
-        Self { server, calls }
+        Self { server, requests }
     }
 
-    fn calls(&self) -> u64 {
-        self.calls.load(Ordering::SeqCst)
+    fn requests(&self) -> u64 {
+        self.requests.load(Ordering::SeqCst)
     }
 }
 
@@ -98,8 +98,8 @@ async fn only_the_identity_that_registered_gets_calls() {
         .tls(true)
         .start()
         .await;
-    let calls = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
-    let answer = get(&calls, 1).await.unwrap();
+    let requests = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
+    let answer = get(&requests, 1).await.unwrap();
     assert_eq!(answer.title, "spiffe://trimtab/service/cart");
 
     instance.server.kill();
@@ -107,11 +107,11 @@ async fn only_the_identity_that_registered_gets_calls() {
     let both = "belongs to spiffe://trimtab/service/thief, not to spiffe://trimtab/service/catalog";
     eventually(
         "an error with both identities",
-        async || get(&calls, 1).await.unwrap_err().message().to_owned(),
+        async || get(&requests, 1).await.unwrap_err().message().to_owned(),
         |message| message.contains(both),
     )
     .await;
-    assert_eq!(stolen.calls(), 0);
+    assert_eq!(stolen.requests(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,13 +146,13 @@ async fn caller_without_certificate_is_told_what_to_set() {
     let view = view(10, &[("v1", 10_000)], &[("v1", Active)], vec![listed]);
     registry.state.publish(view);
     let client = Client::new(&registry.endpoint()).unwrap();
-    let calls = CatalogClient::new(client.service("catalog").connect().await.unwrap());
-    let failed = get(&calls, 1).await.unwrap_err();
+    let requests = CatalogClient::new(client.service("catalog").connect().await.unwrap());
+    let failed = get(&requests, 1).await.unwrap_err();
     assert!(failed.message().contains("set TRIMTAB_TLS"), "{failed}");
 }
 
 #[tokio::test]
-async fn unregistered_instance_with_a_certificate_does_not_serve_plain_text_by_default() {
+async fn unregistered_instance_with_a_certificate_does_not_serve_plaintext_by_default() {
     let certificates = Certificates::default();
     let client = Client::builder()
         .tls_dir(certificates.of("service/catalog"))
@@ -192,8 +192,8 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
         (instance, registration.start().await.unwrap())
     };
     let first = start().await;
-    let calls = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
-    let traffic = Traffic::start(&calls, 4);
+    let requests = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
+    let traffic = Traffic::start(&requests, 4);
 
     let both = [before, &after];
     let day = Duration::from_secs(86_400);
@@ -228,7 +228,7 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
         )
         .await;
         let next = start().await;
-        until("the new instance gets calls", || next.0.calls() > 10).await;
+        until("the new instance gets calls", || next.0.requests() > 10).await;
         running.push(next);
     }
     traffic.end_without_failure().await;
@@ -252,7 +252,7 @@ async fn service_with_its_own_ca_proves_its_host_name() {
         let options = AcceptOptions {
             protocols: &["h2"],
             allow_anonymous: true,
-            allow_plain_text: false,
+            allow_plaintext: false,
         };
         while let Ok((stream, _)) = listener.accept().await {
             let (credentials, plain) = (credentials.clone(), plain.clone());
@@ -270,11 +270,11 @@ async fn service_with_its_own_ca_proves_its_host_name() {
     let client = Client::new(&registry.endpoint()).unwrap();
     let ca = own.of("service/catalog").join("ca.crt");
     let service = |name| client.service("catalog").tls_ca(&ca, name);
-    let calls = CatalogClient::new(service("localhost").connect().await.unwrap());
-    get(&calls, 1).await.unwrap();
+    let requests = CatalogClient::new(service("localhost").connect().await.unwrap());
+    get(&requests, 1).await.unwrap();
 
-    let calls = CatalogClient::new(service("catalog.corp").connect().await.unwrap());
-    let failed = get(&calls, 1).await.unwrap_err();
+    let requests = CatalogClient::new(service("catalog.corp").connect().await.unwrap());
+    let failed = get(&requests, 1).await.unwrap_err();
     assert!(failed.message().contains("catalog.corp"), "{failed}");
     let missing = client.service("catalog").tls_ca("/none.pem", "localhost");
     let refused = missing.connect().await.unwrap_err();
@@ -291,11 +291,11 @@ async fn instance_without_tls_gets_no_calls_if_it_must_prove_an_identity() {
     let strict = cart
         .service("catalog")
         .identity("spiffe://trimtab/service/catalog");
-    let calls = CatalogClient::new(strict.connect().await.unwrap());
-    get(&calls, 1).await.unwrap_err();
-    assert_eq!(instance.calls(), 0);
-    let calls = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
-    get(&calls, 1).await.unwrap();
+    let requests = CatalogClient::new(strict.connect().await.unwrap());
+    get(&requests, 1).await.unwrap_err();
+    assert_eq!(instance.requests(), 0);
+    let requests = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
+    get(&requests, 1).await.unwrap();
 }
 
 /// The caller connects to the address directly, without the registry.

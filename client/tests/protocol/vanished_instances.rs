@@ -7,7 +7,7 @@ use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
-use trimtab_tests::instance::{Instance, calls};
+use trimtab_tests::instance::{Instance, requests};
 use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::Draining;
 
@@ -32,11 +32,11 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     // take calls.
     registry.state.publish(plain(11, &v1[..1]));
     until("revision 11", || balancer.revision() == 11).await;
-    let before = calls(&v1[1..]);
+    let before = requests(&v1[1..]);
     for _ in 0..50 {
         call(&balancer).await;
     }
-    assert!(calls(&v1[1..]) >= before + 25);
+    assert!(requests(&v1[1..]) >= before + 25);
 
     // The view lists four instances. Eight are connected, so the four are enough.
     let mut enough = Vec::new();
@@ -46,11 +46,11 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     enough.push(v1.remove(0));
     registry.state.publish(plain(12, &enough));
     all_called(&balancer, &enough).await;
-    let before = calls(&v1);
+    let before = requests(&v1);
     for _ in 0..50 {
         call(&balancer).await;
     }
-    assert_eq!(calls(&v1), before, "the dropped instances get no calls");
+    assert_eq!(requests(&v1), before, "the dropped instances get no calls");
 
     // The listed instances end. The dropped instances take the calls again.
     for instance in &mut enough {
@@ -59,7 +59,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     for _ in 0..50 {
         call(&balancer).await;
     }
-    assert!(calls(&v1) >= before + 50);
+    assert!(requests(&v1) >= before + 50);
     // When the connection of a dropped instance breaks, it takes no more calls.
     for instance in &mut v1 {
         instance.kill();
@@ -72,7 +72,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
 /// Makes calls until every instance has received one. Then all are connected.
 async fn all_called(balancer: &Balancer, instances: &[Instance]) {
     let begun = Time::now();
-    while !instances.iter().all(|instance| instance.calls() > 0) {
+    while !instances.iter().all(|instance| instance.requests() > 0) {
         call(balancer).await;
         assert!(begun.elapsed() < WAIT_TIMEOUT, "an instance got no calls");
     }
@@ -124,11 +124,11 @@ async fn drained_and_torn_down_instances_get_no_calls() {
     let switched = view(11, &[("v2", 10_000)], &groups, ready(&v2));
     registry.state.publish(switched);
     until("the switch", || balancer.revision() == 11).await;
-    let (_, mut before) = (call(&balancer).await, calls(&v1));
+    let (_, mut before) = (call(&balancer).await, requests(&v1));
     for _ in 0..20 {
         call(&balancer).await;
     }
-    assert_eq!(calls(&v1), before);
+    assert_eq!(requests(&v1), before);
 
     // All instances of v2 drain. Then a view drops them.
     let draining = v2
@@ -139,12 +139,12 @@ async fn drained_and_torn_down_instances_get_no_calls() {
         .state
         .publish(view(12, &[("v2", 10_000)], &[("v2", Active)], draining));
     until("revision 12", || balancer.revision() == 12).await;
-    before = calls(&v2);
+    before = requests(&v2);
     registry
         .state
         .publish(view(13, &[("v2", 10_000)], &[("v2", Active)], vec![]));
     until("revision 13", || balancer.revision() == 13).await;
     let strict = client.service("catalog");
     eventually_none(&strict.connect().await.unwrap()).await;
-    assert_eq!(calls(&v2), before);
+    assert_eq!(requests(&v2), before);
 }

@@ -163,8 +163,8 @@ fn answer() -> impl Strategy<Value = wire::WatchResponse> {
             .prop_map(|(service, revision)| Kind::Absent(wire::Absent { service, revision })),
         1 => (service(), revision())
             .prop_map(|(service, revision)| Kind::Unchanged(wire::Unchanged { service, revision })),
-        1 => (duration(), any::<u64>(), duration(), any::<u64>()).prop_map(|(report_interval, cluster_id, new_for, restored_from)| {
-            Kind::Welcome(wire::Welcome { replica_id: 1, report_interval, cluster_id, new_for, restored_from, is_current: false })
+        1 => (duration(), any::<u64>(), duration(), any::<u64>()).prop_map(|(report_interval, cluster_id, warmup_remaining, restored_from)| {
+            Kind::Welcome(wire::Welcome { replica_id: 1, report_interval, cluster_id, warmup_remaining, restored_from, is_current: false })
         }),
         1 => duration().prop_map(|reconnect_within| Kind::GoingAway(wire::GoingAway { reconnect_within })),
     ];
@@ -273,7 +273,7 @@ impl Victim {
                 Outcome::Success
             };
             let (turn, now) = (&mut turn, self.now);
-            self.caller.end_call(picked, outcome, turn, now);
+            self.caller.end_request(picked, outcome, turn, now);
         }
     }
 

@@ -45,7 +45,7 @@ replicas:
   count: 3
   # true: no two replicas share a node, and a replica without a node of its own stays Pending.
   # false: they share a node only if they must.
-  strictSpreading: false
+  hardAntiAffinity: false
   storage:
     size: 10Gi
     # Empty: the default StorageClass.

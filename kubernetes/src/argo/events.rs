@@ -60,11 +60,13 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
                 commands("promote")
             ),
         ),
-        RolloutState::Done if service.shipped().is_none() => return None,
-        RolloutState::Done if rollout.cause() == RolloutCause::Operator => {
-            Event::warning("NotJudged", format!("Not judged: {canary} was {why}"))
+        RolloutState::Completed if service.shipped().is_none() => return None,
+        RolloutState::Completed if rollout.cause() == RolloutCause::Operator => {
+            Event::warning("NotAnalyzed", format!("Not judged: {canary} was {why}"))
         }
-        RolloutState::Done => Event::normal("Shipped", format!("{canary} has all calls: {why}")),
+        RolloutState::Completed => {
+            Event::normal("Completed", format!("{canary} has all calls: {why}"))
+        }
         RolloutState::RolledBack => {
             Event::warning("RolledBack", format!("{canary} gets no calls: {why}"))
         }
@@ -81,7 +83,7 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
 pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> Option<Event> {
     let stable = &argo.stable.group;
     let new = &argo.new.group;
-    let has_calls = format!("{stable} has all calls, because it is the stable release of Argo");
+    let has_requests = format!("{stable} has all calls, because it is the stable release of Argo");
     let stable_was_control = before.newest().is_some_and(|(rollout, _)| {
         rollout
             .targets
@@ -91,13 +93,15 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
 
     let mut event = match (action, before.group(stable).map(|group| group.state())) {
         (Action::SwitchToStable, Some(GroupState::RolledBack)) => Event::warning(
-            "NotJudged",
-            format!("{has_calls}. It was rolled back before"),
+            "NotAnalyzed",
+            format!("{has_requests}. It was rolled back before"),
         ),
         (Action::SwitchToStable, _) if !stable_was_control => {
-            Event::warning("NotJudged", format!("Not judged: {has_calls}"))
+            Event::warning("NotAnalyzed", format!("Not judged: {has_requests}"))
         }
-        (Action::SwitchToStable | Action::RollBack(_), _) => Event::normal("Switched", has_calls),
+        (Action::SwitchToStable | Action::RollBack(_), _) => {
+            Event::normal("Switched", has_requests)
+        }
         (Action::MakeStable(hash), _) => Event::normal(
             "Stable",
             format!(
@@ -106,7 +110,7 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
             ),
         ),
         (Action::ResumeArgo, _) if before.shipped().is_none() => Event::warning(
-            "NotJudged",
+            "NotAnalyzed",
             format!("Not judged: {new} has got all calls without a rollout"),
         ),
         _ => return None,
@@ -151,7 +155,7 @@ pub(super) fn rolled_back_early(argo: &Releases) -> Event {
         "{new} was rolled back by hand. Revert the commit. Or judge it: \
          trimtab rollout start {name} {new} --retry"
     );
-    Event::warning("NeedsDecision", message)
+    Event::warning("ActionRequired", message)
 }
 
 pub(super) fn needs_decision(argo: &Releases, why: &str) -> Event {
@@ -163,7 +167,7 @@ pub(super) fn needs_decision(argo: &Releases, why: &str) -> Event {
         "{why}. To finish: trimtab switch {name} {new} && trimtab teardown {name} {stable} --wait. \
          To go back: trimtab rollback {name} {new}"
     );
-    Event::warning("NeedsDecision", message)
+    Event::warning("ActionRequired", message)
 }
 
 pub(super) fn switched_by_hand(argo: &Releases, service: &ServiceState, delay: Duration) -> Event {
@@ -172,7 +176,7 @@ pub(super) fn switched_by_hand(argo: &Releases, service: &ServiceState, delay: D
     let message =
         format!("{new} has all calls. The old release is torn down {seconds} s after that change");
     match service.shipped() {
-        Some(_) => Event::normal("TeardownPlanned", message),
-        None => Event::warning("NotJudged", format!("Not judged: {message}")),
+        Some(_) => Event::normal("TeardownScheduled", message),
+        None => Event::warning("NotAnalyzed", format!("Not judged: {message}")),
     }
 }

@@ -111,7 +111,7 @@ impl Controller {
             ..change_options(reason)
         };
         self.admin
-            .steer_rollout(&steering, &options)
+            .update_rollout(&steering, &options)
             .await
             .map(drop)
     }
@@ -144,7 +144,7 @@ impl Controller {
             service: releases.service.clone(),
             group: releases.stable.group.clone(),
             predecessors: false,
-            quiet: None,
+            idle_for: None,
             end_streams_after: None,
             ignore_alarms: false,
             expected_route_revision: Some(state.status.route_revision),

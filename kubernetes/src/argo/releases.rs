@@ -165,7 +165,7 @@ fn pods_of<'a>(
 
 pub(super) fn not_followed(problem: &str) -> Event {
     Event::warning(
-        "NotFollowed",
+        "NotManaged",
         format!(
             "The calls do not follow this Rollout: {problem}. A rollout that has started continues, see `trimtab rollout status`"
         ),

@@ -84,7 +84,8 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
     }
 
     if let Some((rollout, canary)) = service.newest() {
-        let is_shipped = rollout.state() == RolloutState::Done && service.has_all_calls(canary);
+        let is_shipped =
+            rollout.state() == RolloutState::Completed && service.has_all_requests(canary);
         let returns_to_stable = rollout
             .targets
             .iter()
@@ -132,7 +133,7 @@ fn answer_pause(argo: &Releases, service: &ServiceState) -> Next {
         .rollouts
         .iter()
         .any(|rollout| rollout.reason == *pause);
-    if service.has_all_calls(new) {
+    if service.has_all_requests(new) {
         finish(argo, service)
     } else if !has_started {
         start(argo, service)
@@ -161,7 +162,7 @@ fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> O
     let (group, hash) = argo
         .hashes
         .iter()
-        .find(|(group, _)| service.has_all_calls(group))?;
+        .find(|(group, _)| service.has_all_requests(group))?;
     (group != stable && group != new).then_some(hash)
 }
 

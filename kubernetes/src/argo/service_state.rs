@@ -18,7 +18,7 @@ pub(super) struct ServiceState {
 pub(super) fn is_live(rollout: &Rollout) -> bool {
     !matches!(
         rollout.state(),
-        RolloutState::Done | RolloutState::RolledBack | RolloutState::TakenOver
+        RolloutState::Completed | RolloutState::RolledBack | RolloutState::TakenOver
     )
 }
 
@@ -36,7 +36,8 @@ impl ServiceState {
     /// The rollout that has given its canary all calls, if that still has them.
     pub(super) fn shipped(&self) -> Option<&Rollout> {
         let (rollout, canary) = self.newest()?;
-        (rollout.state() == RolloutState::Done && self.has_all_calls(canary)).then_some(rollout)
+        (rollout.state() == RolloutState::Completed && self.has_all_requests(canary))
+            .then_some(rollout)
     }
 
     pub(super) fn group(&self, name: &str) -> Option<&GroupStatus> {
@@ -58,7 +59,7 @@ impl ServiceState {
         found.map_or(0, |weight| weight.basis_points)
     }
 
-    pub(super) fn has_all_calls(&self, group: &str) -> bool {
+    pub(super) fn has_all_requests(&self, group: &str) -> bool {
         self.weight(group) == WHOLE
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
         (
             pod,
             Warning {
-                reason: "NotJudged",
+                reason: "NotAnalyzed",
                 message,
             },
         )

@@ -1,7 +1,7 @@
 //! Tests of the order and the times of requests.
 
 use trimtab_proto::v1::InstanceStatus::{Ready, Starting};
-use trimtab_proto::v1::{Instance, RefusedInstance, SourceInstance};
+use trimtab_proto::v1::{Instance, RejectedInstance, SourceInstance};
 
 use super::*;
 use crate::inventory::Member;
@@ -107,14 +107,14 @@ fn state(active: bool) -> Response {
 }
 
 fn result(service: &str, refused: &[&str]) -> Response {
-    let refuse = |id: &&str| RefusedInstance {
+    let refuse = |id: &&str| RejectedInstance {
         instance_id: id.to_string(),
         reason: "no".to_owned(),
     };
     Response::Result(SyncResult {
         service: service.to_owned(),
         revision: 1,
-        refused: refused.iter().map(refuse).collect(),
+        rejected: refused.iter().map(refuse).collect(),
     })
 }
 

@@ -51,7 +51,7 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
     let (operator, options) = (stage.registry.operator(), ChangeOptions::default());
     let steer = async |action| {
         operator
-            .steer_rollout(&Steering::new("catalog", action), &options)
+            .update_rollout(&Steering::new("catalog", action), &options)
             .await
     };
     steer(RolloutAction::Abort).await.expect("aborted");

@@ -135,7 +135,7 @@ pub(crate) async fn revoked_rights_stop_only_their_namespace(plane: &ControlPlan
     plane.kubectl("delete rolebindings --all -n revoked");
     let is_forbidden = |source: &SourceStatus| {
         source
-            .silent_namespaces
+            .stale_namespaces
             .iter()
             .any(|one| one.name == "revoked" && one.problem.contains("forbidden"))
     };

@@ -99,7 +99,7 @@ pub(crate) async fn service_of_two_groups_and_rolling_update_are_named(plane: &C
     stage
         .wait_for_alarm("catalog", "not judged: Kubernetes replaces")
         .await;
-    pods.wait_for_event("b Warning NotJudged").await;
+    pods.wait_for_event("b Warning NotAnalyzed").await;
     let request = HistoryRequest {
         service: "catalog".to_owned(),
         ..HistoryRequest::default()

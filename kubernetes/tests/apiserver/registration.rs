@@ -78,7 +78,7 @@ pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane
         |e| !e.is_empty(),
     )
     .await;
-    assert!(refusals[0].starts_with("thief Warning Refused: Not registered: "));
+    assert!(refusals[0].starts_with("thief Warning RegistrationRejected: Not registered: "));
     assert!(refusals[0].contains("trimtab source allow"), "{refusals:?}");
     pods.run("good", "catalog", "v1").await;
     pods.wait_for_gate("good").await;

@@ -34,7 +34,7 @@ pub struct RolloutCheckpoint {
     #[prost(bool, tag = "15")]
     pub is_stepped_back: bool,
     #[prost(bool, tag = "16")]
-    pub is_way_back_broken: bool,
+    pub is_rollback_unsafe: bool,
     #[prost(bool, tag = "6")]
     pub has_warned: bool,
     #[prost(bool, tag = "17")]
@@ -271,7 +271,7 @@ pub struct AcksResponse {
     #[prost(message, repeated, tag = "1")]
     pub acks: ::prost::alloc::vec::Vec<CallerAck>,
     #[prost(message, repeated, tag = "2")]
-    pub in_flight: ::prost::alloc::vec::Vec<CallsInFlight>,
+    pub in_flight: ::prost::alloc::vec::Vec<RequestsInFlight>,
     #[prost(message, repeated, tag = "3")]
     pub counts: ::prost::alloc::vec::Vec<CallerCount>,
     #[prost(message, repeated, tag = "4")]
@@ -317,18 +317,18 @@ pub struct DependencyTotals {
     #[prost(bool, tag = "4")]
     pub is_verified: bool,
     #[prost(message, optional, tag = "5")]
-    pub total: ::core::option::Option<DependencyCalls>,
+    pub total: ::core::option::Option<DependencyRequests>,
     #[prost(message, optional, tag = "6")]
-    pub recent: ::core::option::Option<DependencyCalls>,
+    pub recent: ::core::option::Option<DependencyRequests>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DependencyCalls {
+pub struct DependencyRequests {
     #[prost(uint64, tag = "1")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "2")]
     pub errors: u64,
     #[prost(uint64, tag = "3")]
-    pub timed_calls: u64,
+    pub timed_requests: u64,
     #[prost(uint64, tag = "4")]
     pub latency_micros: u64,
 }
@@ -350,26 +350,26 @@ pub struct LoadTotals {
     #[prost(string, tag = "3")]
     pub identity: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
-    pub totals: ::core::option::Option<CallTotals>,
+    pub totals: ::core::option::Option<RequestTotals>,
     #[prost(message, optional, tag = "5")]
-    pub before_window: ::core::option::Option<CallTotals>,
+    pub before_window: ::core::option::Option<RequestTotals>,
     #[prost(message, optional, tag = "6")]
-    pub last_call_age: ::core::option::Option<::prost_types::Duration>,
+    pub last_request_age: ::core::option::Option<::prost_types::Duration>,
     #[prost(uint64, tag = "7")]
-    pub earlier_calls: u64,
+    pub earlier_requests: u64,
     #[prost(uint64, tag = "8")]
     pub earlier_errors: u64,
     #[prost(message, repeated, tag = "9")]
-    pub methods: ::prost::alloc::vec::Vec<super::super::v1::MethodCalls>,
+    pub methods: ::prost::alloc::vec::Vec<super::super::v1::MethodRequests>,
     #[prost(message, repeated, tag = "10")]
     pub samples: ::prost::alloc::vec::Vec<super::super::v1::ResponseSamples>,
     #[prost(bool, tag = "11")]
     pub is_scraped: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallTotals {
+pub struct RequestTotals {
     #[prost(uint64, tag = "1")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "2")]
     pub errors: u64,
     #[prost(uint64, tag = "3")]
@@ -389,9 +389,9 @@ pub struct CallTotals {
     #[prost(uint64, tag = "11")]
     pub cancelled: u64,
     #[prost(uint64, tag = "12")]
-    pub sticky_calls: u64,
+    pub sticky_requests: u64,
     #[prost(uint64, tag = "13")]
-    pub fallback_calls: u64,
+    pub fallback_requests: u64,
     #[prost(uint64, tag = "14")]
     pub fallback_errors: u64,
     #[prost(uint64, tag = "15")]
@@ -421,7 +421,7 @@ pub struct AlarmsResponse {
     #[prost(enumeration = "super::super::v1::Severity", tag = "2")]
     pub certificate_severity: i32,
     #[prost(message, repeated, tag = "3")]
-    pub silent_sources: ::prost::alloc::vec::Vec<super::super::v1::SourceStatus>,
+    pub stale_sources: ::prost::alloc::vec::Vec<super::super::v1::SourceStatus>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallerCount {
@@ -437,7 +437,7 @@ pub struct CallerCount {
     pub lowest_behind: ::prost::alloc::collections::BTreeMap<u32, u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallsInFlight {
+pub struct RequestsInFlight {
     #[prost(string, tag = "1")]
     pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -447,7 +447,7 @@ pub struct CallsInFlight {
     #[prost(string, tag = "4")]
     pub group: ::prost::alloc::string::String,
     #[prost(uint64, tag = "5")]
-    pub calls: u64,
+    pub requests: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallerAck {
@@ -462,7 +462,7 @@ pub struct CallerAck {
     #[prost(string, tag = "5")]
     pub kind: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
-    pub refusal: ::prost::alloc::string::String,
+    pub nack_message: ::prost::alloc::string::String,
     #[prost(uint64, tag = "7")]
     pub replica: u64,
     #[prost(fixed64, tag = "8")]
@@ -525,7 +525,7 @@ pub struct ReplicaStatusResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListOwnClientsRequest {
     #[prost(bool, tag = "1")]
-    pub plain_text_only: bool,
+    pub plaintext_only: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListOwnClientsResponse {
@@ -538,7 +538,7 @@ pub struct ListOwnClientsResponse {
 #[repr(i32)]
 pub enum Reconnects {
     Unspecified = 0,
-    AtOnce = 1,
+    Immediately = 1,
     WithBackoff = 2,
     AtNextPoll = 3,
 }
@@ -550,7 +550,7 @@ impl Reconnects {
     pub fn as_str_name(&self) -> &'static str {
         match self {
             Self::Unspecified => "RECONNECTS_UNSPECIFIED",
-            Self::AtOnce => "RECONNECTS_AT_ONCE",
+            Self::Immediately => "RECONNECTS_IMMEDIATELY",
             Self::WithBackoff => "RECONNECTS_WITH_BACKOFF",
             Self::AtNextPoll => "RECONNECTS_AT_NEXT_POLL",
         }
@@ -559,7 +559,7 @@ impl Reconnects {
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
             "RECONNECTS_UNSPECIFIED" => Some(Self::Unspecified),
-            "RECONNECTS_AT_ONCE" => Some(Self::AtOnce),
+            "RECONNECTS_IMMEDIATELY" => Some(Self::Immediately),
             "RECONNECTS_WITH_BACKOFF" => Some(Self::WithBackoff),
             "RECONNECTS_AT_NEXT_POLL" => Some(Self::AtNextPoll),
             _ => None,

@@ -77,7 +77,7 @@ pub struct Dependency {
     #[prost(string, tag = "3")]
     pub service: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "5")]
     pub errors: u64,
     #[prost(message, optional, tag = "6")]
@@ -102,10 +102,10 @@ pub struct CallerDetail {
     #[prost(bool, tag = "7")]
     pub confirmed: bool,
     #[prost(message, optional, tag = "8")]
-    #[serde(rename = "behind_for_ms", serialize_with = "crate::json::milliseconds")]
-    pub behind_for: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "lag_ms", serialize_with = "crate::json::milliseconds")]
+    pub lag: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, tag = "9")]
-    pub refusal: ::prost::alloc::string::String,
+    pub nack_message: ::prost::alloc::string::String,
     #[prost(string, tag = "10")]
     pub part_of: ::prost::alloc::string::String,
 }
@@ -133,15 +133,15 @@ pub struct LoadPeriod {
     #[prost(bool, tag = "3")]
     pub partial: bool,
     #[prost(message, repeated, tag = "4")]
-    pub groups: ::prost::alloc::vec::Vec<GroupCalls>,
+    pub groups: ::prost::alloc::vec::Vec<GroupRequests>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GroupCalls {
+pub struct GroupRequests {
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
-    pub calls: u32,
+    pub requests: u32,
     #[prost(uint32, tag = "3")]
     pub errors: u32,
     #[prost(message, optional, tag = "4")]
@@ -178,7 +178,7 @@ pub struct Session {
     #[serde(serialize_with = "crate::json::null_if_empty")]
     pub identity: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
-    pub may_change: bool,
+    pub can_write: bool,
     #[prost(uint64, tag = "3")]
     pub replica_id: u64,
     #[prost(string, tag = "4")]
@@ -209,8 +209,8 @@ pub enum TimelineKind {
     Draining = 4,
     Undrained = 5,
     Removed = 6,
-    AlarmBegan = 7,
-    AlarmEnded = 8,
+    AlarmFiring = 7,
+    AlarmResolved = 8,
 }
 impl TimelineKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -226,8 +226,8 @@ impl TimelineKind {
             Self::Draining => "TIMELINE_KIND_DRAINING",
             Self::Undrained => "TIMELINE_KIND_UNDRAINED",
             Self::Removed => "TIMELINE_KIND_REMOVED",
-            Self::AlarmBegan => "TIMELINE_KIND_ALARM_BEGAN",
-            Self::AlarmEnded => "TIMELINE_KIND_ALARM_ENDED",
+            Self::AlarmFiring => "TIMELINE_KIND_ALARM_FIRING",
+            Self::AlarmResolved => "TIMELINE_KIND_ALARM_RESOLVED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -240,8 +240,8 @@ impl TimelineKind {
             "TIMELINE_KIND_DRAINING" => Some(Self::Draining),
             "TIMELINE_KIND_UNDRAINED" => Some(Self::Undrained),
             "TIMELINE_KIND_REMOVED" => Some(Self::Removed),
-            "TIMELINE_KIND_ALARM_BEGAN" => Some(Self::AlarmBegan),
-            "TIMELINE_KIND_ALARM_ENDED" => Some(Self::AlarmEnded),
+            "TIMELINE_KIND_ALARM_FIRING" => Some(Self::AlarmFiring),
+            "TIMELINE_KIND_ALARM_RESOLVED" => Some(Self::AlarmResolved),
             _ => None,
         }
     }

@@ -512,7 +512,7 @@ pub struct Subscribe {
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub known_digest: u64,
     #[prost(bool, tag = "5")]
-    pub takes_deltas: bool,
+    pub accepts_deltas: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -550,7 +550,7 @@ pub struct InstanceErrors {
     #[prost(bool, tag = "5")]
     pub by_rule: bool,
     #[prost(uint64, tag = "6")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "7")]
     pub redirects: u64,
     #[prost(uint64, tag = "8")]
@@ -564,15 +564,15 @@ pub struct GroupLoad {
     #[prost(string, tag = "2")]
     pub group: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "4")]
     pub errors: u64,
     #[prost(message, optional, tag = "5")]
     #[serde(rename = "latency_total_ms", serialize_with = "crate::json::milliseconds")]
     pub latency_total: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "6")]
-    #[serde(rename = "last_call_age_ms", serialize_with = "crate::json::milliseconds")]
-    pub last_call_age: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "last_request_age_ms", serialize_with = "crate::json::milliseconds")]
+    pub last_request_age: ::core::option::Option<::prost_types::Duration>,
     #[prost(uint32, repeated, tag = "7")]
     pub latency_buckets: ::prost::alloc::vec::Vec<u32>,
     #[prost(uint64, tag = "8")]
@@ -584,9 +584,9 @@ pub struct GroupLoad {
     #[prost(bool, tag = "11")]
     pub by_rule: bool,
     #[prost(message, repeated, tag = "12")]
-    pub methods: ::prost::alloc::vec::Vec<MethodCalls>,
+    pub methods: ::prost::alloc::vec::Vec<MethodRequests>,
     #[prost(uint64, tag = "13")]
-    pub fallback_calls: u64,
+    pub fallback_requests: u64,
     #[prost(uint64, tag = "14")]
     pub fallback_errors: u64,
     #[prost(uint64, tag = "15")]
@@ -608,7 +608,7 @@ pub struct ResponseSamples {
     #[prost(bool, tag = "5")]
     pub has_fields: bool,
     #[prost(string, repeated, tag = "6")]
-    pub lost_traits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub missing_features: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, tag = "7")]
     pub responses: u64,
     #[prost(bool, tag = "8")]
@@ -616,21 +616,21 @@ pub struct ResponseSamples {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MethodCalls {
+pub struct MethodRequests {
     #[prost(string, tag = "1")]
     pub method: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
-    pub counts: ::prost::alloc::vec::Vec<CallCount>,
+    pub counts: ::prost::alloc::vec::Vec<RequestCount>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallCount {
+pub struct RequestCount {
     #[prost(uint32, tag = "1")]
     pub status: u32,
     #[prost(uint32, optional, tag = "2")]
     pub bucket_set: ::core::option::Option<u32>,
     #[prost(uint64, tag = "3")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "4")]
     pub latency_micros: u64,
     #[prost(uint64, tag = "5")]
@@ -680,8 +680,8 @@ pub struct Welcome {
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub cluster_id: u64,
     #[prost(message, optional, tag = "4")]
-    #[serde(rename = "new_for_ms", serialize_with = "crate::json::milliseconds")]
-    pub new_for: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "warmup_remaining_ms", serialize_with = "crate::json::milliseconds")]
+    pub warmup_remaining: ::core::option::Option<::prost_types::Duration>,
     #[prost(fixed64, tag = "5")]
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub restored_from: u64,
@@ -1223,8 +1223,8 @@ pub struct KnownRoute {
     #[prost(message, optional, tag = "4")]
     pub route: ::core::option::Option<Route>,
     #[prost(message, optional, tag = "5")]
-    #[serde(rename = "told_ago_ms", serialize_with = "crate::json::milliseconds")]
-    pub told_ago: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "age_ms", serialize_with = "crate::json::milliseconds")]
+    pub age: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "6")]
     #[serde(serialize_with = "crate::json::timestamp")]
     pub first_registration: ::core::option::Option<::prost_types::Timestamp>,
@@ -1293,7 +1293,7 @@ pub mod register_batch_result {
         #[prost(message, tag = "1")]
         Registered(super::RegisterResponse),
         #[prost(message, tag = "2")]
-        Refused(super::RegisterError),
+        Rejected(super::RegisterError),
     }
 }
 #[derive(serde::Serialize)]
@@ -1321,7 +1321,7 @@ pub struct KeepaliveRequest {
     pub leases: ::prost::alloc::vec::Vec<LeaseRef>,
     #[prost(uint64, tag = "2")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
-    pub served_certificate_ends: u64,
+    pub served_certificate_expires_at: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1343,7 +1343,7 @@ pub struct KeepaliveResponse {
     #[prost(message, repeated, tag = "7")]
     pub keepalive_now: ::prost::alloc::vec::Vec<LeaseRef>,
     #[prost(bool, tag = "8")]
-    pub allow_plain_text: bool,
+    pub allow_plaintext: bool,
     #[prost(message, optional, tag = "9")]
     pub revoked: ::core::option::Option<RevokedIdentities>,
     #[prost(message, optional, tag = "10")]
@@ -2162,44 +2162,44 @@ pub enum AlarmKind {
     Unspecified = 0,
     ServiceDown = 1,
     FailedOver = 57,
-    FailoverBroken = 59,
+    FailoverUnavailable = 59,
     GroupDown = 2,
     TooFewInstances = 3,
     InstancesSuspect = 5,
     MassExpiry = 6,
     InstanceConflict = 7,
-    CallsFail = 9,
-    ReleaseFails = 10,
-    ReleaseSlow = 11,
-    ShareMissed = 12,
-    CallersBehind = 13,
+    HighErrorRate = 9,
+    ReleaseHighErrorRate = 10,
+    ReleaseHighLatency = 11,
+    TrafficSplitMismatch = 12,
+    CallersLagging = 13,
     UpdatesRejected = 14,
     CallersUnknown = 15,
-    InstanceFails = 16,
+    InstanceHighErrorRate = 16,
     RolloutHeld = 17,
     CheckOverdue = 49,
     WeightsBypassed = 50,
     RollingUpdate = 53,
     RouteUnconfirmed = 19,
     RouteOutdated = 58,
-    SourceSilent = 20,
+    SourceStale = 20,
     NoLeader = 32,
     ReplicaUnreachable = 33,
     ReplicaDisk = 34,
-    ReplicaBehind = 35,
+    ReplicaLagging = 35,
     LogsDiverged = 37,
     StateDiverged = 60,
-    OtherCluster = 38,
+    ClusterIdMismatch = 38,
     Overloaded = 41,
     SizeQuota = 42,
-    AuditFails = 43,
-    CertificateDue = 44,
+    AuditLogFailing = 43,
+    CertificateRenewalDue = 44,
     CertificateExpiring = 54,
     CertificateInvalid = 45,
-    PlainText = 47,
-    EurekaBridgeFails = 51,
-    WebhookFails = 55,
-    TaskFails = 56,
+    Plaintext = 47,
+    EurekaBridgeFailing = 51,
+    WebhookFailing = 55,
+    TaskFailing = 56,
 }
 impl AlarmKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2211,44 +2211,44 @@ impl AlarmKind {
             Self::Unspecified => "ALARM_KIND_UNSPECIFIED",
             Self::ServiceDown => "ALARM_KIND_SERVICE_DOWN",
             Self::FailedOver => "ALARM_KIND_FAILED_OVER",
-            Self::FailoverBroken => "ALARM_KIND_FAILOVER_BROKEN",
+            Self::FailoverUnavailable => "ALARM_KIND_FAILOVER_UNAVAILABLE",
             Self::GroupDown => "ALARM_KIND_GROUP_DOWN",
             Self::TooFewInstances => "ALARM_KIND_TOO_FEW_INSTANCES",
             Self::InstancesSuspect => "ALARM_KIND_INSTANCES_SUSPECT",
             Self::MassExpiry => "ALARM_KIND_MASS_EXPIRY",
             Self::InstanceConflict => "ALARM_KIND_INSTANCE_CONFLICT",
-            Self::CallsFail => "ALARM_KIND_CALLS_FAIL",
-            Self::ReleaseFails => "ALARM_KIND_RELEASE_FAILS",
-            Self::ReleaseSlow => "ALARM_KIND_RELEASE_SLOW",
-            Self::ShareMissed => "ALARM_KIND_SHARE_MISSED",
-            Self::CallersBehind => "ALARM_KIND_CALLERS_BEHIND",
+            Self::HighErrorRate => "ALARM_KIND_HIGH_ERROR_RATE",
+            Self::ReleaseHighErrorRate => "ALARM_KIND_RELEASE_HIGH_ERROR_RATE",
+            Self::ReleaseHighLatency => "ALARM_KIND_RELEASE_HIGH_LATENCY",
+            Self::TrafficSplitMismatch => "ALARM_KIND_TRAFFIC_SPLIT_MISMATCH",
+            Self::CallersLagging => "ALARM_KIND_CALLERS_LAGGING",
             Self::UpdatesRejected => "ALARM_KIND_UPDATES_REJECTED",
             Self::CallersUnknown => "ALARM_KIND_CALLERS_UNKNOWN",
-            Self::InstanceFails => "ALARM_KIND_INSTANCE_FAILS",
+            Self::InstanceHighErrorRate => "ALARM_KIND_INSTANCE_HIGH_ERROR_RATE",
             Self::RolloutHeld => "ALARM_KIND_ROLLOUT_HELD",
             Self::CheckOverdue => "ALARM_KIND_CHECK_OVERDUE",
             Self::WeightsBypassed => "ALARM_KIND_WEIGHTS_BYPASSED",
             Self::RollingUpdate => "ALARM_KIND_ROLLING_UPDATE",
             Self::RouteUnconfirmed => "ALARM_KIND_ROUTE_UNCONFIRMED",
             Self::RouteOutdated => "ALARM_KIND_ROUTE_OUTDATED",
-            Self::SourceSilent => "ALARM_KIND_SOURCE_SILENT",
+            Self::SourceStale => "ALARM_KIND_SOURCE_STALE",
             Self::NoLeader => "ALARM_KIND_NO_LEADER",
             Self::ReplicaUnreachable => "ALARM_KIND_REPLICA_UNREACHABLE",
             Self::ReplicaDisk => "ALARM_KIND_REPLICA_DISK",
-            Self::ReplicaBehind => "ALARM_KIND_REPLICA_BEHIND",
+            Self::ReplicaLagging => "ALARM_KIND_REPLICA_LAGGING",
             Self::LogsDiverged => "ALARM_KIND_LOGS_DIVERGED",
             Self::StateDiverged => "ALARM_KIND_STATE_DIVERGED",
-            Self::OtherCluster => "ALARM_KIND_OTHER_CLUSTER",
+            Self::ClusterIdMismatch => "ALARM_KIND_CLUSTER_ID_MISMATCH",
             Self::Overloaded => "ALARM_KIND_OVERLOADED",
             Self::SizeQuota => "ALARM_KIND_SIZE_QUOTA",
-            Self::AuditFails => "ALARM_KIND_AUDIT_FAILS",
-            Self::CertificateDue => "ALARM_KIND_CERTIFICATE_DUE",
+            Self::AuditLogFailing => "ALARM_KIND_AUDIT_LOG_FAILING",
+            Self::CertificateRenewalDue => "ALARM_KIND_CERTIFICATE_RENEWAL_DUE",
             Self::CertificateExpiring => "ALARM_KIND_CERTIFICATE_EXPIRING",
             Self::CertificateInvalid => "ALARM_KIND_CERTIFICATE_INVALID",
-            Self::PlainText => "ALARM_KIND_PLAIN_TEXT",
-            Self::EurekaBridgeFails => "ALARM_KIND_EUREKA_BRIDGE_FAILS",
-            Self::WebhookFails => "ALARM_KIND_WEBHOOK_FAILS",
-            Self::TaskFails => "ALARM_KIND_TASK_FAILS",
+            Self::Plaintext => "ALARM_KIND_PLAINTEXT",
+            Self::EurekaBridgeFailing => "ALARM_KIND_EUREKA_BRIDGE_FAILING",
+            Self::WebhookFailing => "ALARM_KIND_WEBHOOK_FAILING",
+            Self::TaskFailing => "ALARM_KIND_TASK_FAILING",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2257,44 +2257,44 @@ impl AlarmKind {
             "ALARM_KIND_UNSPECIFIED" => Some(Self::Unspecified),
             "ALARM_KIND_SERVICE_DOWN" => Some(Self::ServiceDown),
             "ALARM_KIND_FAILED_OVER" => Some(Self::FailedOver),
-            "ALARM_KIND_FAILOVER_BROKEN" => Some(Self::FailoverBroken),
+            "ALARM_KIND_FAILOVER_UNAVAILABLE" => Some(Self::FailoverUnavailable),
             "ALARM_KIND_GROUP_DOWN" => Some(Self::GroupDown),
             "ALARM_KIND_TOO_FEW_INSTANCES" => Some(Self::TooFewInstances),
             "ALARM_KIND_INSTANCES_SUSPECT" => Some(Self::InstancesSuspect),
             "ALARM_KIND_MASS_EXPIRY" => Some(Self::MassExpiry),
             "ALARM_KIND_INSTANCE_CONFLICT" => Some(Self::InstanceConflict),
-            "ALARM_KIND_CALLS_FAIL" => Some(Self::CallsFail),
-            "ALARM_KIND_RELEASE_FAILS" => Some(Self::ReleaseFails),
-            "ALARM_KIND_RELEASE_SLOW" => Some(Self::ReleaseSlow),
-            "ALARM_KIND_SHARE_MISSED" => Some(Self::ShareMissed),
-            "ALARM_KIND_CALLERS_BEHIND" => Some(Self::CallersBehind),
+            "ALARM_KIND_HIGH_ERROR_RATE" => Some(Self::HighErrorRate),
+            "ALARM_KIND_RELEASE_HIGH_ERROR_RATE" => Some(Self::ReleaseHighErrorRate),
+            "ALARM_KIND_RELEASE_HIGH_LATENCY" => Some(Self::ReleaseHighLatency),
+            "ALARM_KIND_TRAFFIC_SPLIT_MISMATCH" => Some(Self::TrafficSplitMismatch),
+            "ALARM_KIND_CALLERS_LAGGING" => Some(Self::CallersLagging),
             "ALARM_KIND_UPDATES_REJECTED" => Some(Self::UpdatesRejected),
             "ALARM_KIND_CALLERS_UNKNOWN" => Some(Self::CallersUnknown),
-            "ALARM_KIND_INSTANCE_FAILS" => Some(Self::InstanceFails),
+            "ALARM_KIND_INSTANCE_HIGH_ERROR_RATE" => Some(Self::InstanceHighErrorRate),
             "ALARM_KIND_ROLLOUT_HELD" => Some(Self::RolloutHeld),
             "ALARM_KIND_CHECK_OVERDUE" => Some(Self::CheckOverdue),
             "ALARM_KIND_WEIGHTS_BYPASSED" => Some(Self::WeightsBypassed),
             "ALARM_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),
             "ALARM_KIND_ROUTE_UNCONFIRMED" => Some(Self::RouteUnconfirmed),
             "ALARM_KIND_ROUTE_OUTDATED" => Some(Self::RouteOutdated),
-            "ALARM_KIND_SOURCE_SILENT" => Some(Self::SourceSilent),
+            "ALARM_KIND_SOURCE_STALE" => Some(Self::SourceStale),
             "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
             "ALARM_KIND_REPLICA_UNREACHABLE" => Some(Self::ReplicaUnreachable),
             "ALARM_KIND_REPLICA_DISK" => Some(Self::ReplicaDisk),
-            "ALARM_KIND_REPLICA_BEHIND" => Some(Self::ReplicaBehind),
+            "ALARM_KIND_REPLICA_LAGGING" => Some(Self::ReplicaLagging),
             "ALARM_KIND_LOGS_DIVERGED" => Some(Self::LogsDiverged),
             "ALARM_KIND_STATE_DIVERGED" => Some(Self::StateDiverged),
-            "ALARM_KIND_OTHER_CLUSTER" => Some(Self::OtherCluster),
+            "ALARM_KIND_CLUSTER_ID_MISMATCH" => Some(Self::ClusterIdMismatch),
             "ALARM_KIND_OVERLOADED" => Some(Self::Overloaded),
             "ALARM_KIND_SIZE_QUOTA" => Some(Self::SizeQuota),
-            "ALARM_KIND_AUDIT_FAILS" => Some(Self::AuditFails),
-            "ALARM_KIND_CERTIFICATE_DUE" => Some(Self::CertificateDue),
+            "ALARM_KIND_AUDIT_LOG_FAILING" => Some(Self::AuditLogFailing),
+            "ALARM_KIND_CERTIFICATE_RENEWAL_DUE" => Some(Self::CertificateRenewalDue),
             "ALARM_KIND_CERTIFICATE_EXPIRING" => Some(Self::CertificateExpiring),
             "ALARM_KIND_CERTIFICATE_INVALID" => Some(Self::CertificateInvalid),
-            "ALARM_KIND_PLAIN_TEXT" => Some(Self::PlainText),
-            "ALARM_KIND_EUREKA_BRIDGE_FAILS" => Some(Self::EurekaBridgeFails),
-            "ALARM_KIND_WEBHOOK_FAILS" => Some(Self::WebhookFails),
-            "ALARM_KIND_TASK_FAILS" => Some(Self::TaskFails),
+            "ALARM_KIND_PLAINTEXT" => Some(Self::Plaintext),
+            "ALARM_KIND_EUREKA_BRIDGE_FAILING" => Some(Self::EurekaBridgeFailing),
+            "ALARM_KIND_WEBHOOK_FAILING" => Some(Self::WebhookFailing),
+            "ALARM_KIND_TASK_FAILING" => Some(Self::TaskFailing),
             _ => None,
         }
     }
@@ -2508,9 +2508,9 @@ pub struct CanaryAnalysis {
     #[prost(uint32, tag = "1")]
     pub basis_points: u32,
     #[prost(uint64, tag = "2")]
-    pub canary_calls: u64,
+    pub canary_requests: u64,
     #[prost(uint64, tag = "3")]
-    pub control_calls: u64,
+    pub control_requests: u64,
     #[prost(message, repeated, tag = "4")]
     pub signals: ::prost::alloc::vec::Vec<SignalResult>,
     #[prost(string, tag = "5")]
@@ -2521,9 +2521,9 @@ pub struct CanaryAnalysis {
 pub struct SignalResult {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    #[prost(enumeration = "SignalAnswer", tag = "2")]
-    #[serde(serialize_with = "crate::json::name::<crate::v1::SignalAnswer, _, _>")]
-    pub answer: i32,
+    #[prost(enumeration = "SignalVerdict", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::SignalVerdict, _, _>")]
+    pub verdict: i32,
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "4")]
@@ -2544,7 +2544,7 @@ pub struct Metric {
     #[prost(double, optional, tag = "5")]
     pub threshold: ::core::option::Option<f64>,
     #[prost(bool, tag = "6")]
-    pub is_beyond: bool,
+    pub exceeds_threshold: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2567,7 +2567,7 @@ pub enum RolloutState {
     Progressing = 2,
     Paused = 3,
     Held = 4,
-    Done = 5,
+    Completed = 5,
     RolledBack = 6,
     TakenOver = 7,
     Passed = 8,
@@ -2585,7 +2585,7 @@ impl RolloutState {
             Self::Progressing => "ROLLOUT_STATE_PROGRESSING",
             Self::Paused => "ROLLOUT_STATE_PAUSED",
             Self::Held => "ROLLOUT_STATE_HELD",
-            Self::Done => "ROLLOUT_STATE_DONE",
+            Self::Completed => "ROLLOUT_STATE_COMPLETED",
             Self::RolledBack => "ROLLOUT_STATE_ROLLED_BACK",
             Self::TakenOver => "ROLLOUT_STATE_TAKEN_OVER",
             Self::Passed => "ROLLOUT_STATE_PASSED",
@@ -2600,7 +2600,7 @@ impl RolloutState {
             "ROLLOUT_STATE_PROGRESSING" => Some(Self::Progressing),
             "ROLLOUT_STATE_PAUSED" => Some(Self::Paused),
             "ROLLOUT_STATE_HELD" => Some(Self::Held),
-            "ROLLOUT_STATE_DONE" => Some(Self::Done),
+            "ROLLOUT_STATE_COMPLETED" => Some(Self::Completed),
             "ROLLOUT_STATE_ROLLED_BACK" => Some(Self::RolledBack),
             "ROLLOUT_STATE_TAKEN_OVER" => Some(Self::TakenOver),
             "ROLLOUT_STATE_PASSED" => Some(Self::Passed),
@@ -2777,36 +2777,36 @@ impl IfNoData {
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum SignalAnswer {
+pub enum SignalVerdict {
     #[serde(rename = "unknown")]
     Unspecified = 0,
-    Passes = 1,
+    Pass = 1,
     Inconclusive = 2,
-    Worse = 3,
-    NotJudged = 4,
+    Fail = 3,
+    Skipped = 4,
 }
-impl SignalAnswer {
+impl SignalVerdict {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "SIGNAL_ANSWER_UNSPECIFIED",
-            Self::Passes => "SIGNAL_ANSWER_PASSES",
-            Self::Inconclusive => "SIGNAL_ANSWER_INCONCLUSIVE",
-            Self::Worse => "SIGNAL_ANSWER_WORSE",
-            Self::NotJudged => "SIGNAL_ANSWER_NOT_JUDGED",
+            Self::Unspecified => "SIGNAL_VERDICT_UNSPECIFIED",
+            Self::Pass => "SIGNAL_VERDICT_PASS",
+            Self::Inconclusive => "SIGNAL_VERDICT_INCONCLUSIVE",
+            Self::Fail => "SIGNAL_VERDICT_FAIL",
+            Self::Skipped => "SIGNAL_VERDICT_SKIPPED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "SIGNAL_ANSWER_UNSPECIFIED" => Some(Self::Unspecified),
-            "SIGNAL_ANSWER_PASSES" => Some(Self::Passes),
-            "SIGNAL_ANSWER_INCONCLUSIVE" => Some(Self::Inconclusive),
-            "SIGNAL_ANSWER_WORSE" => Some(Self::Worse),
-            "SIGNAL_ANSWER_NOT_JUDGED" => Some(Self::NotJudged),
+            "SIGNAL_VERDICT_UNSPECIFIED" => Some(Self::Unspecified),
+            "SIGNAL_VERDICT_PASS" => Some(Self::Pass),
+            "SIGNAL_VERDICT_INCONCLUSIVE" => Some(Self::Inconclusive),
+            "SIGNAL_VERDICT_FAIL" => Some(Self::Fail),
+            "SIGNAL_VERDICT_SKIPPED" => Some(Self::Skipped),
             _ => None,
         }
     }
@@ -2861,16 +2861,16 @@ pub struct SourceStatus {
     #[prost(string, repeated, tag = "4")]
     pub standby: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "5")]
-    #[serde(rename = "silent_for_ms", serialize_with = "crate::json::milliseconds")]
-    pub silent_for: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "stale_for_ms", serialize_with = "crate::json::milliseconds")]
+    pub stale_for: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, tag = "6")]
     pub problem: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "7")]
-    pub silent_namespaces: ::prost::alloc::vec::Vec<SilentNamespace>,
+    pub stale_namespaces: ::prost::alloc::vec::Vec<StaleNamespace>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SilentNamespace {
+pub struct StaleNamespace {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
@@ -2878,8 +2878,8 @@ pub struct SilentNamespace {
     #[prost(string, tag = "3")]
     pub problem: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
-    #[serde(rename = "silent_for_ms", serialize_with = "crate::json::milliseconds")]
-    pub silent_for: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "stale_for_ms", serialize_with = "crate::json::milliseconds")]
+    pub stale_for: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3063,8 +3063,8 @@ pub struct TeardownRequest {
     #[prost(uint64, optional, tag = "3")]
     pub expected_route_revision: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "4")]
-    #[serde(rename = "quiet_ms", serialize_with = "crate::json::milliseconds")]
-    pub quiet: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "idle_for_ms", serialize_with = "crate::json::milliseconds")]
+    pub idle_for: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "5")]
     pub options: ::core::option::Option<ChangeOptions>,
     #[prost(message, optional, tag = "6")]
@@ -3240,12 +3240,12 @@ pub struct DescribeResponse {
     #[prost(uint32, tag = "15")]
     pub third_party_callers_total: u32,
     #[prost(uint64, tag = "16")]
-    pub no_instance_calls: u64,
+    pub no_instance_requests: u64,
     #[prost(message, optional, tag = "17")]
     #[serde(rename = "settles_within_ms", serialize_with = "crate::json::milliseconds")]
     pub settles_within: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, repeated, tag = "18")]
-    pub callers_behind: ::prost::alloc::vec::Vec<CallerBehind>,
+    pub lagging_callers: ::prost::alloc::vec::Vec<LaggingCaller>,
     #[prost(message, repeated, tag = "19")]
     pub drained: ::prost::alloc::vec::Vec<DrainedInstance>,
     #[prost(message, optional, tag = "20")]
@@ -3295,7 +3295,7 @@ pub struct ServiceTotals {
     #[prost(uint32, tag = "2")]
     pub ready: u32,
     #[prost(uint64, tag = "3")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "4")]
     pub errors: u64,
     #[prost(message, optional, tag = "5")]
@@ -3326,7 +3326,7 @@ pub struct DescribeAllResponse {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallerBehind {
+pub struct LaggingCaller {
     #[prost(string, tag = "1")]
     pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -3338,8 +3338,8 @@ pub struct CallerBehind {
     #[prost(uint64, tag = "5")]
     pub revision: u64,
     #[prost(message, optional, tag = "6")]
-    #[serde(rename = "behind_for_ms", serialize_with = "crate::json::milliseconds")]
-    pub behind_for: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "lag_ms", serialize_with = "crate::json::milliseconds")]
+    pub lag: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3377,7 +3377,7 @@ pub struct ThirdPartyCaller {
     pub revision: u64,
     #[prost(string, tag = "6")]
     #[serde(serialize_with = "crate::json::null_if_empty")]
-    pub refusal: ::prost::alloc::string::String,
+    pub nack_message: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub part_of: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "8")]
@@ -3389,7 +3389,7 @@ pub struct CallerProfile {
     #[prost(uint32, tag = "1")]
     pub confirms_within_seconds: u32,
     #[prost(bool, tag = "2")]
-    pub is_silent: bool,
+    pub lacks_load_reports: bool,
     #[prost(bool, tag = "3")]
     pub is_link: bool,
     #[prost(bool, tag = "4")]
@@ -3430,15 +3430,15 @@ pub struct GroupStatus {
     #[prost(uint32, optional, tag = "10")]
     pub observed_basis_points: ::core::option::Option<u32>,
     #[prost(uint64, tag = "11")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "12")]
     pub errors: u64,
     #[prost(message, optional, tag = "13")]
     #[serde(rename = "latency_mean_ms", serialize_with = "crate::json::milliseconds")]
     pub latency_mean: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "14")]
-    #[serde(rename = "last_call_age_ms", serialize_with = "crate::json::milliseconds")]
-    pub last_call_age: ::core::option::Option<::prost_types::Duration>,
+    #[serde(rename = "last_request_age_ms", serialize_with = "crate::json::milliseconds")]
+    pub last_request_age: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "15")]
     #[serde(rename = "latency_p50_ms", serialize_with = "crate::json::milliseconds")]
     pub latency_p50: ::core::option::Option<::prost_types::Duration>,
@@ -3469,7 +3469,7 @@ pub struct GroupStatus {
     )]
     pub latency_estimate: ::core::option::Option<::prost_types::Duration>,
     #[prost(uint64, tag = "24")]
-    pub direct_calls: u64,
+    pub direct_requests: u64,
     #[prost(message, repeated, tag = "25")]
     pub statuses: ::prost::alloc::vec::Vec<MethodStatus>,
 }
@@ -3483,9 +3483,9 @@ pub struct MethodStatus {
     #[prost(bool, tag = "3")]
     pub is_failure: bool,
     #[prost(uint64, tag = "4")]
-    pub calls: u64,
+    pub requests: u64,
     #[prost(uint64, tag = "5")]
-    pub method_calls: u64,
+    pub method_requests: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4732,7 +4732,7 @@ pub struct StartRolloutResponse {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SteerRolloutRequest {
+pub struct UpdateRolloutRequest {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
     #[prost(enumeration = "RolloutAction", tag = "2")]
@@ -4751,7 +4751,7 @@ pub struct SteerRolloutRequest {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SteerRolloutResponse {
+pub struct UpdateRolloutResponse {
     #[prost(message, optional, tag = "1")]
     pub rollout: ::core::option::Option<Rollout>,
     #[prost(message, repeated, tag = "2")]
@@ -4909,7 +4909,7 @@ pub enum QueryResult {
     Usable = 1,
     Empty = 2,
     Failed = 3,
-    Unanswered = 4,
+    TimedOut = 4,
 }
 impl QueryResult {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4922,7 +4922,7 @@ impl QueryResult {
             Self::Usable => "QUERY_RESULT_USABLE",
             Self::Empty => "QUERY_RESULT_EMPTY",
             Self::Failed => "QUERY_RESULT_FAILED",
-            Self::Unanswered => "QUERY_RESULT_UNANSWERED",
+            Self::TimedOut => "QUERY_RESULT_TIMED_OUT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4932,7 +4932,7 @@ impl QueryResult {
             "QUERY_RESULT_USABLE" => Some(Self::Usable),
             "QUERY_RESULT_EMPTY" => Some(Self::Empty),
             "QUERY_RESULT_FAILED" => Some(Self::Failed),
-            "QUERY_RESULT_UNANSWERED" => Some(Self::Unanswered),
+            "QUERY_RESULT_TIMED_OUT" => Some(Self::TimedOut),
             _ => None,
         }
     }
@@ -5053,11 +5053,11 @@ pub mod rollouts_client {
                 .insert(GrpcMethod::new("trimtab.v1.Rollouts", "StartRollout"));
             self.inner.unary(req, path, codec).await
         }
-        pub async fn steer_rollout(
+        pub async fn update_rollout(
             &mut self,
-            request: impl tonic::IntoRequest<super::SteerRolloutRequest>,
+            request: impl tonic::IntoRequest<super::UpdateRolloutRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::SteerRolloutResponse>,
+            tonic::Response<super::UpdateRolloutResponse>,
             tonic::Status,
         > {
             self.inner
@@ -5070,11 +5070,11 @@ pub mod rollouts_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.v1.Rollouts/SteerRollout",
+                "/trimtab.v1.Rollouts/UpdateRollout",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "SteerRollout"));
+                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "UpdateRollout"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn get_rollout(
@@ -5196,11 +5196,11 @@ pub mod rollouts_server {
             tonic::Response<super::StartRolloutResponse>,
             tonic::Status,
         >;
-        async fn steer_rollout(
+        async fn update_rollout(
             &self,
-            request: tonic::Request<super::SteerRolloutRequest>,
+            request: tonic::Request<super::UpdateRolloutRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::SteerRolloutResponse>,
+            tonic::Response<super::UpdateRolloutResponse>,
             tonic::Status,
         >;
         async fn get_rollout(
@@ -5353,25 +5353,25 @@ pub mod rollouts_server {
                     };
                     Box::pin(fut)
                 }
-                "/trimtab.v1.Rollouts/SteerRollout" => {
+                "/trimtab.v1.Rollouts/UpdateRollout" => {
                     #[allow(non_camel_case_types)]
-                    struct SteerRolloutSvc<T: Rollouts>(pub Arc<T>);
+                    struct UpdateRolloutSvc<T: Rollouts>(pub Arc<T>);
                     impl<
                         T: Rollouts,
-                    > tonic::server::UnaryService<super::SteerRolloutRequest>
-                    for SteerRolloutSvc<T> {
-                        type Response = super::SteerRolloutResponse;
+                    > tonic::server::UnaryService<super::UpdateRolloutRequest>
+                    for UpdateRolloutSvc<T> {
+                        type Response = super::UpdateRolloutResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::SteerRolloutRequest>,
+                            request: tonic::Request<super::UpdateRolloutRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Rollouts>::steer_rollout(&inner, request).await
+                                <T as Rollouts>::update_rollout(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5382,7 +5382,7 @@ pub mod rollouts_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = SteerRolloutSvc(inner);
+                        let method = UpdateRolloutSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5832,7 +5832,7 @@ pub struct StatusResponse {
     #[prost(message, repeated, tag = "3")]
     pub replicas: ::prost::alloc::vec::Vec<ReplicaStatus>,
     #[prost(uint64, tag = "4")]
-    pub answered_by: u64,
+    pub served_by: u64,
     #[prost(message, repeated, tag = "5")]
     pub alarms: ::prost::alloc::vec::Vec<Alarm>,
     #[prost(message, repeated, tag = "6")]
@@ -5846,7 +5846,7 @@ pub struct StatusResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterChange {
     #[prost(string, tag = "1")]
-    pub what: ::prost::alloc::string::String,
+    pub description: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     #[serde(serialize_with = "crate::json::timestamp")]
     pub at: ::core::option::Option<::prost_types::Timestamp>,
@@ -5929,13 +5929,13 @@ pub struct ReplicaStatus {
     #[prost(uint64, tag = "29")]
     pub connections_max: u64,
     #[prost(uint64, repeated, tag = "30")]
-    pub unanswered_by: ::prost::alloc::vec::Vec<u64>,
+    pub unresponsive_peers: ::prost::alloc::vec::Vec<u64>,
     #[prost(message, optional, tag = "32")]
     pub certificates: ::core::option::Option<CertificateStatus>,
     #[prost(bool, tag = "33")]
-    pub accepts_plain_text: bool,
+    pub accepts_plaintext: bool,
     #[prost(string, tag = "34")]
-    pub audit_problem: ::prost::alloc::string::String,
+    pub audit_error: ::prost::alloc::string::String,
     #[prost(uint64, repeated, tag = "36")]
     pub stuck_followers: ::prost::alloc::vec::Vec<u64>,
     #[prost(message, repeated, tag = "39")]
@@ -5948,38 +5948,38 @@ pub struct ReplicaStatus {
 pub struct CertificateStatus {
     #[prost(uint64, tag = "1")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
-    pub ends: u64,
+    pub expires_at: u64,
     #[prost(uint64, tag = "2")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
-    pub ca_ends: u64,
+    pub ca_expires_at: u64,
     #[prost(message, repeated, tag = "4")]
-    pub clients: ::prost::alloc::vec::Vec<EndingCertificate>,
+    pub clients: ::prost::alloc::vec::Vec<ExpiringCertificate>,
     #[prost(fixed32, repeated, tag = "5")]
     pub ca_keys: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EndingCertificate {
+pub struct ExpiringCertificate {
     #[prost(string, tag = "1")]
     #[serde(serialize_with = "crate::json::null_if_empty")]
     pub identity: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
-    pub ends: u64,
+    pub expires_at: u64,
     #[prost(uint32, tag = "3")]
     pub connections: u32,
     #[prost(bool, tag = "4")]
-    pub refused: bool,
+    pub rejected: bool,
     #[prost(string, tag = "5")]
     pub served_by: ::prost::alloc::string::String,
     #[prost(bool, tag = "6")]
-    pub ca_expires: bool,
+    pub ca_expires_first: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListClientsRequest {
     #[prost(bool, tag = "1")]
-    pub plain_text_only: bool,
+    pub plaintext_only: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6006,13 +6006,13 @@ pub struct ConnectedClient {
     pub uses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, tag = "5")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
-    pub certificate_ends: u64,
+    pub certificate_expires_at: u64,
     #[prost(uint32, tag = "6")]
     pub connections: u32,
     #[prost(uint64, tag = "7")]
     pub replica_id: u64,
     #[prost(bool, tag = "8")]
-    pub is_plain_text: bool,
+    pub is_plaintext: bool,
     #[prost(uint64, tag = "9")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
     pub disconnected_at: u64,
@@ -7353,7 +7353,7 @@ pub struct SourceInstance {
     #[prost(bool, tag = "4")]
     pub tls: bool,
     #[prost(message, optional, tag = "5")]
-    pub last_exit: ::core::option::Option<ProgramExit>,
+    pub last_exit: ::core::option::Option<ProcessExit>,
     #[prost(bool, tag = "6")]
     pub keep_attributes: bool,
     #[prost(string, tag = "7")]
@@ -7361,7 +7361,7 @@ pub struct SourceInstance {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProgramExit {
+pub struct ProcessExit {
     #[prost(message, optional, tag = "1")]
     #[serde(serialize_with = "crate::json::timestamp")]
     pub at: ::core::option::Option<::prost_types::Timestamp>,
@@ -7411,11 +7411,11 @@ pub struct SyncResult {
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     #[prost(message, repeated, tag = "3")]
-    pub refused: ::prost::alloc::vec::Vec<RefusedInstance>,
+    pub rejected: ::prost::alloc::vec::Vec<RejectedInstance>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RefusedInstance {
+pub struct RejectedInstance {
     #[prost(string, tag = "1")]
     pub instance_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]

@@ -18,7 +18,7 @@ import { redraw } from './redraw.js';
 
 /** After these errors the change was certainly not made. */
 const REFUSALS = new Set([
-  'invalid_argument', 'permission_denied', 'not_found', 'refused', 'not_ready', 'conflict', 'unavailable',
+  'invalid_argument', 'permission_denied', 'not_found', 'rejected', 'not_ready', 'conflict', 'unavailable',
   'login_ended',
 ]);
 const ROUTE_CHANGED = { code: 'conflict', message: 'The route has changed since the preview' };

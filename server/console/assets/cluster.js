@@ -31,10 +31,10 @@ function content(status) {
 }
 
 /** @param {StatusResponse} status */
-function quorum({ has_quorum, replicas, answered_by }) {
+function quorum({ has_quorum, replicas, served_by }) {
   const reached = replicas.filter((replica) => replica.reachable).length;
   const changes = has_quorum ? 'Changes are possible' : 'No changes are possible. Calls continue with the last routes';
-  return `Replica ${answered_by} reaches ${reached} of ${plural(replicas.length, 'replica')}. ${changes}.`;
+  return `Replica ${served_by} reaches ${reached} of ${plural(replicas.length, 'replica')}. ${changes}.`;
 }
 
 /**
@@ -76,8 +76,8 @@ function details(replica) {
     ['Log', `entry ${count(replica.applied_index)}, term ${count(replica.term)}`],
     ['Data', `${bytes(replica.data_bytes)}, snapshot ${bytes(replica.snapshot_bytes)}`],
     ['Free disk space', free === null ? NOTHING : bytes(free)],
-    ['Certificate', certificates ? ending(certificates.ends) : 'No TLS'],
-    ['CA', certificates ? ending(certificates.ca_ends) : NOTHING],
+    ['Certificate', certificates ? ending(certificates.expires_at) : 'No TLS'],
+    ['CA', certificates ? ending(certificates.ca_expires_at) : NOTHING],
   ];
 }
 
@@ -92,7 +92,7 @@ function ending(time) {
 function endingCertificates({ replicas }) {
   const rows = replicas.flatMap(({ id, certificates }) => (certificates?.clients ?? []).map((client) => ({
     key: `${id} ${client.identity}`,
-    cells: [client.identity, [ending(client.ends), client.refused && ', refused'], id, count(client.connections)],
+    cells: [client.identity, [ending(client.expires_at), client.rejected && ', refused'], id, count(client.connections)],
   })));
   const title = 'Certificates that end soon';
   return rows.length > 0 && card(title, null, table(title, ['Identity', 'End', '>Replica', '>Connections'], rows));
@@ -102,7 +102,7 @@ function endingCertificates({ replicas }) {
 function changes(status) {
   const rows = status.changes.map((change) => ({
     key: change.revision,
-    cells: [change.what, author(change), change.reason, ago(change.at)],
+    cells: [change.description, author(change), change.reason, ago(change.at)],
   }));
   return rows.length > 0 && card('Changes', null, table('Changes', ['Change', 'By', 'Reason', '>When'], rows));
 }

@@ -12,7 +12,7 @@ import { weightBar } from './groups.js';
 import { command, facts, loadingState, notice } from './parts.js';
 import { redraw } from './redraw.js';
 import { rolloutState } from './rollout.js';
-import { mayChange, session } from './session.js';
+import { canWrite, session } from './session.js';
 
 const SHARES = [100, 500, 2500, 5000];
 /** The registry accepts 512 bytes, and one unit of this length has at most 3. */
@@ -41,7 +41,7 @@ dialog.addEventListener('close', () => {
  */
 export function actionButton(action, style) {
   if (!session.value) return null;
-  if (!mayChange(session.value, action.service)) return command(commandLine(action.words));
+  if (!canWrite(session.value, action.service)) return command(commandLine(action.words));
   const attributes = { key: action.title, type: 'button', class: style, title: action.title, 'aria-haspopup': 'dialog' };
   return h('button.button', { ...attributes, onclick: () => open(action) }, action.label);
 }

@@ -32,11 +32,11 @@ export function percent(fraction) {
 /** @type {(part: number, whole: number) => number | null} */
 export const ratio = (part, whole) => (whole > 0 ? part / whole : null);
 
-/** @param {number} calls */
-export const perSecond = (calls) => `${decimal(calls)}/s`;
+/** @param {number} requests */
+export const perSecond = (requests) => `${decimal(requests)}/s`;
 
-/** @type {(calls: number, windowMs: number | null) => string} */
-export const rate = (calls, windowMs) => (calls && windowMs ? perSecond((calls * 1000) / windowMs) : NOTHING);
+/** @type {(requests: number, windowMs: number | null) => string} */
+export const rate = (requests, windowMs) => (requests && windowMs ? perSecond((requests * 1000) / windowMs) : NOTHING);
 
 /** @param {number | null} ms */
 export function latency(ms) {

@@ -40,7 +40,7 @@ export function frame(page) {
         h('nav', { 'aria-label': 'Pages' }, link('/', 'Services'), link('/map', 'Map'),
           link('/cluster', 'Cluster', clusterSign(page))),
         client && h('span.client', {},
-          [author({ actor: '', ...client }), !client.may_change && 'Read only'].filter(Boolean).join(' · ')),
+          [author({ actor: '', ...client }), !client.can_write && 'Read only'].filter(Boolean).join(' · ')),
         h('span.connection', { class: state, title: client && `Replica ${client.replica_id}` }, STATES[state])),
       h('div', { role: 'alert' }, loginEnded() || (state === 'old' && oldData(page.stream)))),
     h('main', { tabindex: -1, class: state === 'old' && 'old' }, page.view()),

@@ -21,7 +21,7 @@ export function assignColours({ service, groups }) {
 }
 
 /** @param {import('trimtab-api').GroupStatus} group */
-export const isInUse = ({ instances, intended_basis_points: weight, calls }) => instances > 0 || weight > 0 || calls > 0;
+export const isInUse = ({ instances, intended_basis_points: weight, requests }) => instances > 0 || weight > 0 || requests > 0;
 
 /**
  * Returns the class that sets `--group`. The colour follows from the name, unless another group of the service has it.

@@ -20,7 +20,7 @@ const ZOOM_MIN = 0.6;
 /** The space beside the map, in pixels. */
 const MARGINS = 48;
 
-/** @typedef {{from: string, to: string, calls: number, errors: number}} Edge */
+/** @typedef {{from: string, to: string, requests: number, errors: number}} Edge */
 
 /** @returns {Page} */
 export function mapPage() {
@@ -74,10 +74,10 @@ function edgesOf({ services, dependencies, omitted }) {
   const shown = new Set(services.map(({ service }) => service));
   /** @type {Map<string, Edge>} */
   const edges = new Map();
-  for (const { caller_service: from, service: to, calls, errors } of dependencies) {
+  for (const { caller_service: from, service: to, requests, errors } of dependencies) {
     if (!from || from === to || !shown.has(to) || (omitted && !shown.has(from))) continue;
-    const sum = edges.get(`${from} ${to}`) ?? { calls: 0, errors: 0 };
-    edges.set(`${from} ${to}`, { from, to, calls: sum.calls + calls, errors: sum.errors + errors });
+    const sum = edges.get(`${from} ${to}`) ?? { requests: 0, errors: 0 };
+    edges.set(`${from} ${to}`, { from, to, requests: sum.requests + requests, errors: sum.errors + errors });
   }
   return [...edges.values()];
 }
@@ -92,7 +92,7 @@ function drawing({ services, window_ms }, edges) {
   const graph = place(linked, edges);
   const { width, height } = graph.graph();
   const at = (/** @type {{x: number, y: number}} */ { x, y }) => ({ left: `${x}px`, top: `${y}px` });
-  const fails = (/** @type {Edge} */ { calls, errors }) => errors >= calls * FAILING;
+  const fails = (/** @type {Edge} */ { requests, errors }) => errors >= requests * FAILING;
   return [
     h('div.map-area', { style: { width: `${width}px`, height: `${height}px`, zoom: fit(width) } },
       h('svg', { width, height, 'aria-hidden': 'true' }, edges.map((edge) =>
@@ -100,9 +100,9 @@ function drawing({ services, window_ms }, edges) {
       edges.map((edge) => h('span.map-label', {
         key: `${edge.from} ${edge.to}`,
         class: fails(edge) && 'over',
-        title: `${edge.from} calls ${edge.to}: ${rate(edge.calls, window_ms)}, ${percent(ratio(edge.errors, edge.calls))} fail`,
+        title: `${edge.from} calls ${edge.to}: ${rate(edge.requests, window_ms)}, ${percent(ratio(edge.errors, edge.requests))} fail`,
         style: at(graph.edge(edge.from, edge.to)),
-      }, fails(edge) ? `${Math.round((100 * edge.errors) / edge.calls)}% fail` : rate(edge.calls, window_ms))),
+      }, fails(edge) ? `${Math.round((100 * edge.errors) / edge.requests)}% fail` : rate(edge.requests, window_ms))),
       linked.map((name) => node(name, byName.get(name), at(graph.node(name))))),
     others,
   ];
@@ -122,6 +122,6 @@ function node(name, service, position) {
   const badge = healthBadge(service);
   return h('a.map-node', { key: name, href: ROOT + servicePath(name), class: badge.attributes.class.replace('badge', ''), style },
     h('strong', { title: name }, name),
-    h('p', {}, badge, h('span.muted', {}, rate(totals?.calls ?? 0, window_ms))),
+    h('p', {}, badge, h('span.muted', {}, rate(totals?.requests ?? 0, window_ms))),
     rollout && isLive(rollout) && h('p.muted', {}, rolloutState(rollout)));
 }

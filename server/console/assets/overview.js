@@ -19,8 +19,8 @@ import { chosenOrder } from './sorting.js';
 import { Stream } from './stream.js';
 
 const PAGE_SIZE = 50;
-const COLUMNS = ['Service', 'Health', 'Intended', 'Observed', '>Ready', '>Callers', '>Calls', '>Failed', '>Latency'];
-const SORTED = ['Service', 'Ready', 'Callers', 'Calls', 'Failed'];
+const COLUMNS = ['Service', 'Health', 'Intended', 'Observed', '>Ready', '>Callers', '>Requests', '>Failed', '>Latency'];
+const SORTED = ['Service', 'Ready', 'Callers', 'Requests', 'Failed'];
 /** An alarm needs a higher share of failed calls. */
 const FAILED_SHARE_MARKED = 0.01;
 const TYPING_MS = 150;
@@ -116,12 +116,12 @@ function noServices({ total, matching }) {
  * @returns {[string, Child][]}
  */
 function numbers({ totals, window_ms, callers }) {
-  const { ready = 0, instances = 0, calls = 0, errors = 0, latency_mean_ms: mean = null } = totals ?? {};
+  const { ready = 0, instances = 0, requests = 0, errors = 0, latency_mean_ms: mean = null } = totals ?? {};
   return [
     ['Ready', `${count(ready)}/${count(instances)}`],
     ['Callers', count(callers)],
-    ['Calls', rate(calls, window_ms)],
-    ['Failed', h('span', { class: errors > calls * FAILED_SHARE_MARKED && 'over' }, percent(ratio(errors, calls)))],
+    ['Requests', rate(requests, window_ms)],
+    ['Failed', h('span', { class: errors > requests * FAILED_SHARE_MARKED && 'over' }, percent(ratio(errors, requests)))],
     ['Latency', latency(mean)],
   ];
 }
@@ -147,7 +147,7 @@ function symptom(service) {
   const { service: name, totals } = service;
   return h('article.card.problem.symptom.line', { key: name, 'aria-label': name },
     h('h2', {}, serviceLink(name)), healthBadge(service),
-    h('p', {}, `${percent(ratio(totals?.errors ?? 0, totals?.calls ?? 0))} of its calls fail, likely because of ${likelyCause(service)}`));
+    h('p', {}, `${percent(ratio(totals?.errors ?? 0, totals?.requests ?? 0))} of its calls fail, likely because of ${likelyCause(service)}`));
 }
 
 /** @param {import('trimtab-api').RouteChange[]} all Newest first. */

@@ -8,7 +8,7 @@ import { colour } from './groups.js';
 import { badge } from './parts.js';
 
 /** @type {Record<string, Tone>} */
-const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'bad', done: 'good', rolled_back: 'bad',
+const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'bad', completed: 'good', rolled_back: 'bad',
   passed: 'good', not_analyzed: 'warn' };
 
 /** @param {Rollout} rollout */
@@ -24,15 +24,15 @@ export const isBake = ({ plan }) => Boolean(plan?.is_bake);
 const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.signals ?? []);
 
 /** @param {Rollout} rollout */
-export const hasWorseSignal = (rollout) => signalsOf(rollout).some(({ answer }) => answer === 'worse');
+export const hasWorseSignal = (rollout) => signalsOf(rollout).some(({ verdict }) => verdict === 'fail');
 
 /**
  * Whether the canary is worse than its control. The signal `service` is about both releases together.
  * @param {Rollout} rollout
  */
 export function isFailing(rollout) {
-  return isLive(rollout) && rollout.cause === 'analysis' && signalsOf(rollout).some(({ name, answer, metrics }) =>
-    name !== 'service' && ['worse', 'inconclusive'].includes(answer) && metrics.some(({ unit, is_beyond }) => unit === 'ratio' && is_beyond));
+  return isLive(rollout) && rollout.cause === 'analysis' && signalsOf(rollout).some(({ name, verdict, metrics }) =>
+    name !== 'service' && ['fail', 'inconclusive'].includes(verdict) && metrics.some(({ unit, exceeds_threshold }) => unit === 'ratio' && exceeds_threshold));
 }
 
 /**
@@ -41,12 +41,12 @@ export function isFailing(rollout) {
  */
 export function rolloutBadge(rollout, isServiceFaulty = false) {
   const { state } = rollout;
-  if (state === 'done' && isServiceFaulty) return badge('warn', 'Shipped, and has alarms');
+  if (state === 'completed' && isServiceFaulty) return badge('warn', 'Completed, and has alarms');
   if (state === 'held' && rollout.cause === 'service_worse') return badge('warn', 'Held');
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary fails');
   if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null) return badge('warn', 'Stepped back');
   if (state === 'progressing' && isBake(rollout)) return badge('info', 'Baking');
-  return badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));
+  return badge(TONES[state] ?? 'plain', state === 'completed' ? 'Completed' : label(state));
 }
 
 /** @param {Rollout} rollout */
@@ -59,7 +59,7 @@ const shares = (rollout) => [...(rollout.plan?.steps_basis_points ?? []), ...(is
 export function rolloutState(rollout) {
   const { state, step, targets } = rollout;
   const canaries = [...new Set(targets.map((target) => target.canary))].join(', ');
-  if (state === 'done') return `${canaries} has all calls`;
+  if (state === 'completed') return `${canaries} has all calls`;
   if (state === 'starting') return `${canaries} waits for its first step`;
   const at = step === null ? 'before its first step' : `at ${share(shares(rollout)[step] ?? WHOLE)}`;
   if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
@@ -78,10 +78,10 @@ export function rolloutState(rollout) {
  */
 export function steps(rollout) {
   const all = shares(rollout);
-  const current = rollout.state === 'done' ? all.length : (rollout.step ?? -1);
+  const current = rollout.state === 'completed' ? all.length : (rollout.step ?? -1);
   const elapsed = Math.min(1, (rollout.step_elapsed_ms ?? 0) / (rollout.step_time_ms || 1));
   const [{ service, canary }] = rollout.targets;
-  const hasStopped = !isLive(rollout) && !['done', 'passed'].includes(rollout.state);
+  const hasStopped = !isLive(rollout) && !['completed', 'passed'].includes(rollout.state);
   return h('ol.steps', { 'aria-label': 'Steps', class: hasStopped ? 'colour-none' : colour(service, canary) },
     all.map((basisPoints, index) => {
       const filled = index === current ? elapsed : Number(index < current);

@@ -20,5 +20,5 @@ export function now() {
 }
 
 /** @type {(client: Session, service: string) => boolean} */
-export const mayChange = ({ may_change, services }, service) =>
-  may_change && (services.length === 0 || services.includes(service));
+export const canWrite = ({ can_write, services }, service) =>
+  can_write && (services.length === 0 || services.includes(service));

@@ -1,4 +1,4 @@
-// The order of a table. It is in the URL: `?sort=Calls`, or `?sort=-Calls` for the descending order.
+// The order of a table. It is in the URL: `?sort=Requests`, or `?sort=-Requests` for the descending order.
 
 import { parameter, setParameters } from './address.js';
 

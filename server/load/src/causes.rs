@@ -24,7 +24,7 @@ const CHAIN_MAX: usize = 32;
 
 /// The failed calls of the last 10 seconds, by caller and then by called service.
 #[derive(Clone, Debug, Default)]
-pub struct FailedCalls(BTreeMap<ServiceName, BTreeMap<ServiceName, u64>>);
+pub struct FailedRequests(BTreeMap<ServiceName, BTreeMap<ServiceName, u64>>);
 
 /// The services that have an alarm about their calls or their instances.
 pub type Troubled = BTreeMap<ServiceName, Trouble>;
@@ -59,9 +59,9 @@ pub struct RecentChange {
     age: Duration,
 }
 
-// === impl FailedCalls ===
+// === impl FailedRequests ===
 
-impl FailedCalls {
+impl FailedRequests {
     /// Adds the failed calls from `caller` to `service`.
     pub fn add(&mut self, caller: ServiceName, service: ServiceName, errors: u64) {
         if errors > 0 && caller != service {

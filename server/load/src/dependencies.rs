@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::{DependencyCalls, DependencyTotals};
+use trimtab_proto::internal::v1::{DependencyRequests, DependencyTotals};
 use trimtab_registry::name::{PartOf, ServiceName};
 
 use crate::load::{LOAD_WINDOW, Load};
@@ -37,12 +37,12 @@ pub struct Source {
 
 /// Some calls to a dependency.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct Calls {
+pub struct Requests {
     /// Requests. A retried request counts once, by its last attempt.
-    pub calls: u64,
+    pub requests: u64,
     /// The requests that failed.
     pub errors: u64,
-    timed_calls: u64,
+    timed_requests: u64,
     latency_micros: u64,
 }
 
@@ -55,91 +55,91 @@ pub struct Dependencies {
 
 #[derive(Debug, Default)]
 struct Entry {
-    total: Calls,
+    total: Requests,
     /// The recent reports with the time of their arrival, the oldest first.
-    window: VecDeque<(Duration, Calls)>,
+    window: VecDeque<(Duration, Requests)>,
 }
 
-impl Calls {
+impl Requests {
     /// The requests of a report.
-    pub fn from_load(load: &Load) -> Calls {
-        let requests = Rate::from_requests(load);
-        let calls = requests.calls.min(COUNT_MAX);
-        Calls {
-            calls,
-            errors: requests.faults.min(calls),
-            timed_calls: load.latencies.calls().min(calls),
+    pub fn from_load(load: &Load) -> Requests {
+        let rate = Rate::from_requests(load);
+        let requests = rate.requests.min(COUNT_MAX);
+        Requests {
+            requests,
+            errors: rate.faults.min(requests),
+            timed_requests: load.latencies.requests().min(requests),
             latency_micros: load.latency_total.as_micros().min(LATENCY_MICROS_MAX) as u64,
         }
     }
 
     /// Calls that have all succeeded, and took `latency` together.
-    pub fn from_successes(calls: u64, latency: Duration) -> Calls {
-        let calls = calls.min(COUNT_MAX);
+    pub fn from_successes(requests: u64, latency: Duration) -> Requests {
+        let requests = requests.min(COUNT_MAX);
         let latency_micros = latency.as_micros().min(LATENCY_MICROS_MAX) as u64;
-        Calls {
-            calls,
+        Requests {
+            requests,
             errors: 0,
-            timed_calls: calls,
+            timed_requests: requests,
             latency_micros,
         }
     }
 
     /// The sum of both.
     #[must_use]
-    pub fn merge(self, other: Calls) -> Calls {
+    pub fn merge(self, other: Requests) -> Requests {
         self.combine(other, u64::saturating_add)
     }
 
     /// The calls since `earlier`, which are totals of the same entry. `None` if the entry has begun
     /// again at 0.
-    pub(crate) fn since(self, earlier: Calls) -> Option<Calls> {
+    pub(crate) fn since(self, earlier: Requests) -> Option<Requests> {
         let growth = self.combine(earlier, u64::wrapping_sub);
-        (growth.calls.max(growth.errors) < u64::MAX / 2).then_some(growth)
+        (growth.requests.max(growth.errors) < u64::MAX / 2).then_some(growth)
     }
 
     /// The mean latency of the successful calls. `None` if their callers report none.
     pub fn mean_latency(self) -> Option<Duration> {
         self.latency_micros
-            .checked_div(self.timed_calls)
+            .checked_div(self.timed_requests)
             .map(Duration::from_micros)
     }
 
-    fn combine(self, other: Calls, operation: fn(u64, u64) -> u64) -> Calls {
-        Calls {
-            calls: operation(self.calls, other.calls),
+    fn combine(self, other: Requests, operation: fn(u64, u64) -> u64) -> Requests {
+        Requests {
+            requests: operation(self.requests, other.requests),
             errors: operation(self.errors, other.errors),
-            timed_calls: operation(self.timed_calls, other.timed_calls),
+            timed_requests: operation(self.timed_requests, other.timed_requests),
             latency_micros: operation(self.latency_micros, other.latency_micros),
         }
     }
 
-    pub(crate) fn from_message(message: Option<DependencyCalls>) -> Calls {
-        let DependencyCalls {
-            calls,
+    pub(crate) fn from_message(message: Option<DependencyRequests>) -> Requests {
+        let DependencyRequests {
+            requests,
             errors,
-            timed_calls,
+            timed_requests,
             latency_micros,
         } = message.unwrap_or_default();
-        Calls {
-            calls,
+        Requests {
+            requests,
             errors,
-            timed_calls,
+            timed_requests,
             latency_micros,
         }
     }
 
-    fn to_message(self) -> DependencyCalls {
-        let Calls {
-            calls,
+    fn to_message(self) -> DependencyRequests {
+        let Requests {
+            requests,
             errors,
-            timed_calls,
+            timed_requests,
             latency_micros,
         } = self;
-        DependencyCalls {
-            calls,
+        DependencyRequests {
+            requests,
             errors,
-            timed_calls,
+            timed_requests,
             latency_micros,
         }
     }
@@ -148,7 +148,13 @@ impl Calls {
 impl Dependencies {
     /// Adds calls that were reported now. `now` is from a monotonic clock. While the table has
     /// [`DEPENDENCIES_MAX`] entries, new dependencies are not counted.
-    pub fn add(&mut self, now: Duration, source: &Source, service: &ServiceName, calls: Calls) {
+    pub fn add(
+        &mut self,
+        now: Duration,
+        source: &Source,
+        service: &ServiceName,
+        requests: Requests,
+    ) {
         if now >= self.swept_at + LOAD_WINDOW {
             self.swept_at = now;
             self.entries.retain(|_, entry| {
@@ -160,10 +166,10 @@ impl Dependencies {
         }
 
         let key = (source.clone(), service.clone());
-        if calls.calls > 0
+        if requests.requests > 0
             && (self.entries.len() < DEPENDENCIES_MAX || self.entries.contains_key(&key))
         {
-            self.entries.entry(key).or_default().add(now, calls);
+            self.entries.entry(key).or_default().add(now, requests);
         }
     }
 
@@ -182,7 +188,7 @@ impl Dependencies {
             let release = source.release.as_ref();
             let recent = entry.recent(now);
             let is_wanted = recent.errors > 0
-                || all && recent.calls > 0
+                || all && recent.requests > 0
                 || release.is_some_and(|caller| callers.contains(&caller.service));
             if !is_wanted {
                 continue;
@@ -205,17 +211,19 @@ impl Dependencies {
 }
 
 impl Entry {
-    fn add(&mut self, now: Duration, calls: Calls) {
-        self.total = self.total.combine(calls, u64::wrapping_add);
+    fn add(&mut self, now: Duration, requests: Requests) {
+        self.total = self.total.combine(requests, u64::wrapping_add);
         self.window.retain(|(at, _)| *at + LOAD_WINDOW > now);
         match self.window.back_mut() {
-            Some((at, last)) if *at + SLOT > now => *last = last.merge(calls),
-            _ => self.window.push_back((now, calls)),
+            Some((at, last)) if *at + SLOT > now => *last = last.merge(requests),
+            _ => self.window.push_back((now, requests)),
         }
     }
 
-    fn recent(&self, now: Duration) -> Calls {
+    fn recent(&self, now: Duration) -> Requests {
         let recent = self.window.iter().filter(|(at, _)| *at + LOAD_WINDOW > now);
-        recent.fold(Calls::default(), |sum, (_, calls)| sum.merge(*calls))
+        recent.fold(Requests::default(), |sum, (_, requests)| {
+            sum.merge(*requests)
+        })
     }
 }

@@ -8,9 +8,9 @@
 //! A finding that has an alarm lasts until recent calls are clearly below its threshold. Otherwise
 //! a rate near the threshold would page again and again.
 
-mod calls;
 mod checks;
 mod excess;
+mod requests;
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -19,8 +19,8 @@ use std::time::Duration;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
-use self::calls::{Calls, Scope};
 use self::excess::Excess;
+use self::requests::{Requests, Scope};
 use crate::last_minutes::{LongWindows, Window};
 use crate::load::LOAD_WINDOW;
 use crate::rate::{FAILED_MIN, Fault};
@@ -55,7 +55,7 @@ pub struct Evidence<'a> {
 pub struct Raised {
     /// The kind of the finding's subject.
     pub kind: Kind,
-    /// The group that the finding is about. It is not read for [`Kind::ServiceFails`].
+    /// The group that the finding is about. It is not read for [`Kind::ServiceHighErrorRate`].
     pub group: Option<GroupName>,
     /// The time since the alarm began.
     pub age: Duration,
@@ -100,13 +100,13 @@ pub enum Subject {
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Kind {
     /// [`Subject::Faults`] and [`Subject::Successes`].
-    ReleaseFails,
+    ReleaseHighErrorRate,
     /// [`Subject::Instance`].
-    InstanceFails,
+    InstanceHighErrorRate,
     /// [`Subject::Service`].
-    ServiceFails,
+    ServiceHighErrorRate,
     /// [`Subject::Latency`].
-    ReleaseSlow,
+    ReleaseHighLatency,
 }
 
 // === impl Evidence ===
@@ -122,7 +122,7 @@ impl Evidence<'_> {
         // If one instance explains the failures, a drain is the advice, and not a rollback.
         let is_explained = findings
             .iter()
-            .any(|finding| finding.subject.kind() == Kind::InstanceFails);
+            .any(|finding| finding.subject.kind() == Kind::InstanceHighErrorRate);
         for finding in &mut findings {
             if is_explained {
                 finding.only_release = None;
@@ -145,10 +145,10 @@ impl Evidence<'_> {
             .long
             .all
             .iter()
-            .map(|window| self.long_calls(scope, window));
-        let now = iter::once(self.recent_calls(scope))
+            .map(|window| self.long_requests(scope, window));
+        let now = iter::once(self.recent_requests(scope))
             .chain(long)
-            .map(|calls| calls.requests().all)
+            .map(|requests| requests.service_rates().all)
             .find(|rate| rate.faults >= FAILED_MIN);
 
         now.is_some_and(|now| {
@@ -178,10 +178,10 @@ impl Evidence<'_> {
             .long
             .comparable()
             .iter()
-            .map(|window| self.long_calls(&scope, window));
-        let outliers = iter::once(self.recent_calls(&scope))
+            .map(|window| self.long_requests(&scope, window));
+        let outliers = iter::once(self.recent_requests(&scope))
             .chain(long)
-            .flat_map(|calls| Fault::ALL.map(|fault| calls.diagnosis(fault)))
+            .flat_map(|requests| Fault::ALL.map(|fault| requests.diagnosis(fault)))
             .flat_map(|diagnosis| diagnosis.outliers)
             .map(|outlier| outlier.id)
             .collect();
@@ -193,16 +193,16 @@ impl Evidence<'_> {
     /// wins.
     fn look_back(&self, scope: &Scope) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for finding in self.recent_calls(scope).findings() {
+        for finding in self.recent_requests(scope).findings() {
             add_if_new(&mut findings, finding);
         }
 
         let about_service = self.long.all.iter().filter_map(|window| {
-            let finding = self.long_calls(scope, window).failure_of_service()?;
+            let finding = self.long_requests(scope, window).failure_of_service()?;
             Some((window, finding))
         });
         let about_releases = self.long.comparable().iter().flat_map(|window| {
-            let findings = self.long_calls(scope, window).comparisons();
+            let findings = self.long_requests(scope, window).comparisons();
             findings.into_iter().map(move |finding| (window, finding))
         });
         for (window, finding) in about_releases.chain(about_service) {
@@ -267,8 +267,8 @@ impl Evidence<'_> {
         }
 
         let window = self.long.all.last()?;
-        let calls = self.long_calls(scope, window);
-        let longest = calls.excess(&subject);
+        let requests = self.long_requests(scope, window);
+        let longest = requests.excess(&subject);
         if longest.rate.faults < FAILED_MIN || longest.threshold.is_none() {
             return None;
         }
@@ -293,7 +293,7 @@ impl Evidence<'_> {
         let (length, excess) = latest
             .filter(|(_, excess)| excess.rate.faults > 0)
             .unwrap_or((window.length, longest));
-        Some(calls.unrecovered(subject, excess, &in_the_last(length)))
+        Some(requests.unrecovered(subject, excess, &in_the_last(length)))
     }
 
     /// The length of each window and the value of a subject in it, the shortest first.
@@ -306,13 +306,17 @@ impl Evidence<'_> {
             Subject::Service => &self.long.all,
             _ => self.long.comparable(),
         };
-        iter::once(self.recent_calls(scope))
-            .chain(windows.iter().map(|window| self.long_calls(scope, window)))
-            .map(|calls| (calls.length, calls.excess(subject)))
+        iter::once(self.recent_requests(scope))
+            .chain(
+                windows
+                    .iter()
+                    .map(|window| self.long_requests(scope, window)),
+            )
+            .map(|requests| (requests.length, requests.excess(subject)))
     }
 
-    fn recent_calls<'a>(&'a self, scope: &'a Scope) -> Calls<'a> {
-        Calls {
+    fn recent_requests<'a>(&'a self, scope: &'a Scope) -> Requests<'a> {
+        Requests {
             view: self.view,
             scope,
             service: self.recent,
@@ -325,14 +329,14 @@ impl Evidence<'_> {
         }
     }
 
-    fn long_calls<'a>(&'a self, scope: &'a Scope, window: &'a Window) -> Calls<'a> {
-        Calls {
+    fn long_requests<'a>(&'a self, scope: &'a Scope, window: &'a Window) -> Requests<'a> {
+        Requests {
             service: &window.load,
             loads: &window.load.groups,
             length: window.length,
             is_long: true,
             is_settled: true,
-            ..self.recent_calls(scope)
+            ..self.recent_requests(scope)
         }
     }
 }
@@ -361,10 +365,10 @@ impl Subject {
     /// The kind of alarm that a finding about this subject raises.
     pub fn kind(&self) -> Kind {
         match self {
-            Self::Service => Kind::ServiceFails,
-            Self::Faults(..) | Self::Successes(_) => Kind::ReleaseFails,
-            Self::Latency(_) => Kind::ReleaseSlow,
-            Self::Instance(..) => Kind::InstanceFails,
+            Self::Service => Kind::ServiceHighErrorRate,
+            Self::Faults(..) | Self::Successes(_) => Kind::ReleaseHighErrorRate,
+            Self::Latency(_) => Kind::ReleaseHighLatency,
+            Self::Instance(..) => Kind::InstanceHighErrorRate,
         }
     }
 
@@ -395,13 +399,13 @@ impl Raised {
     /// outlier.
     fn subjects(&self) -> Vec<Subject> {
         match (self.kind, self.group.clone()) {
-            (Kind::ServiceFails, _) => vec![Subject::Service],
-            (Kind::ReleaseFails, Some(group)) => vec![
+            (Kind::ServiceHighErrorRate, _) => vec![Subject::Service],
+            (Kind::ReleaseHighErrorRate, Some(group)) => vec![
                 Subject::Faults(group.clone(), Fault::Failure),
                 Subject::Faults(group.clone(), Fault::NoSuccess),
                 Subject::Successes(group),
             ],
-            (Kind::ReleaseSlow, Some(group)) => vec![Subject::Latency(group)],
+            (Kind::ReleaseHighLatency, Some(group)) => vec![Subject::Latency(group)],
             _ => Vec::new(),
         }
     }

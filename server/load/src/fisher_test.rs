@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn critical_values_are_those_of_the_hypergeometric_distribution() {
         let is_worse = |rates: [(u64, u64); 2]| {
-            chance(rates.map(|(faults, calls)| [faults, calls - faults])) < 0.001
+            chance(rates.map(|(faults, requests)| [faults, requests - faults])) < 0.001
         };
         // 1/924 and 1/1716; about 2^-9 and 2^-10.
         assert!(!is_worse([(6, 6), (0, 6)]) && is_worse([(7, 7), (0, 6)]));

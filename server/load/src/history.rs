@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use trimtab_proto::screens::v1alpha1::{GroupCalls, LoadHistory, LoadPeriod};
+use trimtab_proto::screens::v1alpha1::{GroupRequests, LoadHistory, LoadPeriod};
 use trimtab_registry::name::GroupName;
 
 use crate::last_minutes::LastMinutes;
@@ -54,13 +54,13 @@ struct Period {
 struct Row {
     group: Arc<Group>,
     /// The attempts that followed the weights. Rollouts use this field and the next three.
-    calls: u32,
+    requests: u32,
     errors: u32,
     client_faults: u32,
     /// The mean latency. In all latencies of a row, 0 means that the latency is not known.
     mean_micros: u32,
     /// All requests. Charts show this field and the next three.
-    requests: u32,
+    all_requests: u32,
     failed_requests: u32,
     p50_micros: u32,
     p99_micros: u32,
@@ -84,18 +84,18 @@ impl History {
         let earlier_groups = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
         self.last_minutes.expire(now_ms);
-        for (service, calls) in services.into_iter().zip(&period.services) {
+        for (service, requests) in services.into_iter().zip(&period.services) {
             let start_ms = self.polled_ms.unwrap_or(now_ms);
-            self.last_minutes.add(service, start_ms..now_ms, calls);
+            self.last_minutes.add(service, start_ms..now_ms, requests);
 
-            let called_groups: BTreeSet<&Called> = calls
+            let called_groups: BTreeSet<&Called> = requests
                 .groups
                 .keys()
-                .chain(calls.by_name.keys())
-                .chain(calls.scraped.keys())
+                .chain(requests.by_name.keys())
+                .chain(requests.scraped.keys())
                 .collect();
             for called in called_groups {
-                let [load, by_name] = [&calls.groups, &calls.by_name]
+                let [load, by_name] = [&requests.groups, &requests.by_name]
                     .map(|loads| loads.get(called).copied().unwrap_or_default());
 
                 let group = Group {
@@ -108,12 +108,12 @@ impl History {
                     .unwrap_or_else(|| Arc::new(group));
                 self.groups.insert(Arc::clone(&group));
 
-                let scraped = calls
+                let scraped = requests
                     .scraped
                     .get(called)
-                    .filter(|scraped| scraped.calls > 0);
+                    .filter(|scraped| scraped.requests > 0);
                 let row = Row::new(group, &load, scraped.unwrap_or(&load.merge(by_name)));
-                if row.calls > 0 || row.requests > 0 {
+                if row.requests > 0 || row.all_requests > 0 {
                     rows.push(row);
                 }
             }
@@ -155,12 +155,12 @@ impl History {
             let is_wanted =
                 |row: &&Row| row.group.called.iter().all(|group| groups.contains(group));
             for row in period.rows_of(service).filter(is_wanted) {
-                let calls = row.calls.into();
+                let requests = row.requests.into();
                 let faults = row.errors.into();
                 let mean =
                     (row.mean_micros > 0).then(|| Duration::from_micros(row.mean_micros.into()));
                 *minute = minute.merge(Summary::new(
-                    Rate { calls, faults },
+                    Rate { requests, faults },
                     row.client_faults.into(),
                     mean,
                 ));
@@ -169,7 +169,7 @@ impl History {
 
         minutes
             .into_values()
-            .filter(|minute| minute.failures.calls > 0)
+            .filter(|minute| minute.failures.requests > 0)
             .collect()
     }
 
@@ -180,7 +180,7 @@ impl History {
             .periods
             .partition_point(|period| period.end_ms <= after_ms);
         let periods = self.periods.range(first..).filter_map(|period| {
-            let groups: Vec<GroupCalls> = period.rows_of(service).map(Row::message).collect();
+            let groups: Vec<GroupRequests> = period.rows_of(service).map(Row::message).collect();
             let length = Duration::from_millis(period.end_ms - period.start_ms);
             (!groups.is_empty() || period.is_partial).then(|| LoadPeriod {
                 at: Some(timestamp(period.end_ms)),
@@ -213,7 +213,7 @@ impl Period {
 
 impl Row {
     fn new(group: Arc<Group>, load: &Load, shown: &Load) -> Row {
-        let requests = Rate::from_requests(shown);
+        let rate = Rate::from_requests(shown);
         let narrow = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
         let micros = |share| {
             let latency = shown.latencies.quantile(share);
@@ -221,32 +221,32 @@ impl Row {
         };
         Row {
             group,
-            calls: narrow(load.calls.into()),
+            requests: narrow(load.requests.into()),
             errors: narrow(load.errors.into()),
             client_faults: narrow(load.client_faults().into()),
             mean_micros: load
                 .mean_latency()
                 .map_or(0, |mean| narrow(mean.as_micros())),
-            requests: narrow(requests.calls.into()),
-            failed_requests: narrow(requests.faults.into()),
+            all_requests: narrow(rate.requests.into()),
+            failed_requests: narrow(rate.faults.into()),
             p50_micros: micros(0.5),
             p99_micros: micros(0.99),
         }
     }
 
-    fn message(&self) -> GroupCalls {
+    fn message(&self) -> GroupRequests {
         let latency = |micros: u32| match micros {
             0 => None,
             _ => Duration::from_micros(micros.into()).try_into().ok(),
         };
-        GroupCalls {
+        GroupRequests {
             group: self
                 .group
                 .called
                 .as_ref()
                 .map(ToString::to_string)
                 .unwrap_or_default(),
-            calls: self.requests,
+            requests: self.all_requests,
             errors: self.failed_requests,
             latency_p50: latency(self.p50_micros),
             latency_p99: latency(self.p99_micros),
@@ -256,19 +256,19 @@ impl Row {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
+    use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 
     use super::*;
 
     /// An answer in which each of the services had no calls before the window.
-    fn answer(process_id: u64, services: usize, calls: u64) -> Option<LoadResponse> {
+    fn answer(process_id: u64, services: usize, requests: u64) -> Option<LoadResponse> {
         let totals = LoadTotals {
             group: "v1".to_owned(),
-            totals: Some(CallTotals {
-                calls,
-                ..CallTotals::default()
+            totals: Some(RequestTotals {
+                requests,
+                ..RequestTotals::default()
             }),
-            before_window: Some(CallTotals::default()),
+            before_window: Some(RequestTotals::default()),
             ..LoadTotals::default()
         };
         let services = (0..services).map(|number| ServiceLoadTotals {
@@ -305,14 +305,17 @@ mod tests {
         for (second, (own, other)) in (1..).zip(polls) {
             history.add(second * 1_000, &poll([own, other]));
         }
-        let calls = |after_ms| -> Vec<(u32, bool)> {
+        let requests = |after_ms| -> Vec<(u32, bool)> {
             let periods = history.of("s0", after_ms).periods.into_iter();
             periods
-                .map(|period| (period.groups[0].calls, period.partial))
+                .map(|period| (period.groups[0].requests, period.partial))
                 .collect()
         };
-        assert_eq!(calls(0), [(15, false), (10, true), (10, true), (17, false)]);
-        assert_eq!(calls(4_000), [(17, false)]);
+        assert_eq!(
+            requests(0),
+            [(15, false), (10, true), (10, true), (17, false)]
+        );
+        assert_eq!(requests(4_000), [(17, false)]);
     }
 
     #[test]

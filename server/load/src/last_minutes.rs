@@ -31,7 +31,7 @@ const WATCHED_MS: u64 = 3_600_000;
 
 /// The failures on each side of a switch are known from at least so many calls. After the switch,
 /// they are also counted for at least this time.
-const AROUND_SWITCH_CALLS: u64 = 30;
+const AROUND_SWITCH_REQUESTS: u64 = 30;
 const AFTER_SWITCH_MS: u64 = 30_000;
 
 /// The calls of all services.
@@ -101,14 +101,14 @@ pub(crate) struct BeforeSwitch {
 struct Slice {
     time_ms: Range<u64>,
     groups: Vec<(Called, Load)>,
-    instances: BTreeMap<(GroupName, InstanceId), InstanceCalls>,
+    instances: BTreeMap<(GroupName, InstanceId), InstanceRequests>,
 }
 
 /// The counts of one instance. A [`Load`] is not used here, because its histogram makes it far
 /// larger.
 #[derive(Clone, Copy, Debug, Default)]
-struct InstanceCalls {
-    calls: u64,
+struct InstanceRequests {
+    requests: u64,
     errors: u64,
     client_faults: u64,
 }
@@ -288,13 +288,13 @@ fn instances<'a>(
         return by_group;
     }
 
-    let mut sums = BTreeMap::<&(GroupName, InstanceId), InstanceCalls>::new();
-    for (instance, calls) in slices.flat_map(|slice| &slice.instances) {
-        sums.entry(instance).or_default().add(*calls);
+    let mut sums = BTreeMap::<&(GroupName, InstanceId), InstanceRequests>::new();
+    for (instance, requests) in slices.flat_map(|slice| &slice.instances) {
+        sums.entry(instance).or_default().add(*requests);
     }
     for ((group, id), sum) in sums {
         let load = Load {
-            calls: sum.calls,
+            requests: sum.requests,
             errors: sum.errors,
             client_errors: sum.client_faults,
             ..Load::default()
@@ -323,7 +323,7 @@ impl Switch {
 
         let mut before = Rate::default();
         for slice in slices.into_iter().flatten().rev() {
-            if before.calls >= AROUND_SWITCH_CALLS {
+            if before.requests >= AROUND_SWITCH_REQUESTS {
                 break;
             }
             for (called, load) in &slice.groups {
@@ -349,7 +349,8 @@ impl Switch {
     /// Adds the calls of a period that has ended at `end_ms`, if they are among the first ones.
     fn add(&mut self, end_ms: u64, load: &ServiceLoad) {
         if let Some(around) = &mut self.around
-            && (end_ms <= self.at_ms + AFTER_SWITCH_MS || around.after.calls < AROUND_SWITCH_CALLS)
+            && (end_ms <= self.at_ms + AFTER_SWITCH_MS
+                || around.after.requests < AROUND_SWITCH_REQUESTS)
             && let Some(load) = load.groups.get(&Some(self.group.clone()))
         {
             around.after = around.after.merge(Rate::from_requests(load));
@@ -379,13 +380,13 @@ impl BeforeSwitch {
         let end_ms = before.clone().next_back()?.time_ms.end;
         let time_ms = end_ms.saturating_sub(start_ms);
         let loads = before.flat_map(|slice| &slice.groups);
-        let calls: f64 = loads.clone().map(|(_, load)| load.calls as f64).sum();
+        let requests: f64 = loads.clone().map(|(_, load)| load.requests as f64).sum();
 
         let baseline = loads.filter(|(called, _)| (called.as_ref() == Some(new)) == is_accepted);
         Some(Self {
             group: group.clone(),
             load: baseline.map(|(_, load)| load).sum(),
-            rate: 1e3 * calls / time_ms.max(1) as f64,
+            rate: 1e3 * requests / time_ms.max(1) as f64,
         })
     }
 }
@@ -410,8 +411,8 @@ impl Slice {
                     .instances
                     .entry((group.clone(), id.clone()))
                     .or_default();
-                sum.add(InstanceCalls {
-                    calls: load.calls,
+                sum.add(InstanceRequests {
+                    requests: load.requests,
                     errors: load.errors,
                     client_faults: load.client_faults(),
                 });
@@ -421,8 +422,12 @@ impl Slice {
 
     /// Whether a release with weight had no call, although chance does not explain that.
     fn lacks_release(&self, service: &Service) -> bool {
-        let calls = |(_, load): &(Called, Load)| Fault::Failure.rate(load).calls;
-        let total = self.groups.iter().map(calls).fold(0, u64::saturating_add);
+        let requests = |(_, load): &(Called, Load)| Fault::Failure.rate(load).requests;
+        let total = self
+            .groups
+            .iter()
+            .map(requests)
+            .fold(0, u64::saturating_add);
 
         let mut weights = service
             .route()
@@ -433,15 +438,15 @@ impl Slice {
                 .groups
                 .iter()
                 .filter(|(called, _)| called.as_ref() == Some(group));
-            of_group.all(|entry| calls(entry) == 0)
+            of_group.all(|entry| requests(entry) == 0)
                 && misses_share(0, total, f64::from(weight) / f64::from(WHOLE))
         })
     }
 }
 
-impl InstanceCalls {
-    fn add(&mut self, more: InstanceCalls) {
-        self.calls = self.calls.saturating_add(more.calls);
+impl InstanceRequests {
+    fn add(&mut self, more: InstanceRequests) {
+        self.requests = self.requests.saturating_add(more.requests);
         self.errors = self.errors.saturating_add(more.errors);
         self.client_faults = self.client_faults.saturating_add(more.client_faults);
     }

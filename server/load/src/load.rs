@@ -3,8 +3,8 @@
 use std::iter::Sum;
 use std::time::Duration;
 
-use trimtab_proto::calls::{Outcome, Status};
 use trimtab_proto::latency::Latencies;
+use trimtab_proto::requests::{Outcome, Status};
 use trimtab_registry::name::GroupName;
 use trimtab_registry::rejection::Invalid;
 
@@ -23,8 +23,8 @@ pub type Called = Option<GroupName>;
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Load {
     /// Calls that ended within the period.
-    pub calls: u64,
-    /// The calls in `calls` that failed.
+    pub requests: u64,
+    /// The calls in `requests` that failed.
     pub errors: u64,
     /// The failed calls that may be normal for the service, such as NOT_FOUND from a gRPC client.
     pub ambiguous_errors: u64,
@@ -32,17 +32,17 @@ pub struct Load {
     pub client_errors: u64,
     /// The calls with a redirect. They are not in `errors`.
     pub redirects: u64,
-    /// Calls that their callers gave up after a usual wait. They are not in `calls`.
+    /// Calls that their callers gave up after a usual wait. They are not in `requests`.
     pub cancelled: u64,
-    /// Those of `calls` and `cancelled` that had a bucket.
-    pub sticky_calls: u64,
-    /// Attempts after an attempt in another group. They are not in `calls`.
-    pub fallback_calls: u64,
-    /// The attempts in `fallback_calls` that failed.
+    /// Those of `requests` and `cancelled` that had a bucket.
+    pub sticky_requests: u64,
+    /// Attempts after an attempt in another group. They are not in `requests`.
+    pub fallback_requests: u64,
+    /// The attempts in `fallback_requests` that failed.
     pub fallback_errors: u64,
     /// The failed attempts that did not end their request.
     pub retried: u64,
-    /// Calls that could use no instance of the group. They are not in `calls`.
+    /// Calls that could use no instance of the group. They are not in `requests`.
     pub unreachable: u64,
     /// Sum of the time that calls were in flight, estimated from one sample in each report.
     pub time_in_flight: Duration,
@@ -51,21 +51,21 @@ pub struct Load {
     /// A histogram of the latencies of the successful calls, if callers report them.
     pub latencies: Latencies,
     /// Time since the last call; `None` without any.
-    pub last_call_age: Option<Duration>,
+    pub last_request_age: Option<Duration>,
 }
 
 impl Load {
     /// Creates the counts of calls with one status.
-    pub fn from_status(status: Status, calls: u64) -> Load {
+    pub fn from_status(status: Status, requests: u64) -> Load {
         let count = |outcome| {
             if status.outcome() == outcome {
-                calls
+                requests
             } else {
                 0
             }
         };
         Load {
-            calls: calls - count(Outcome::Cancelled),
+            requests: requests - count(Outcome::Cancelled),
             errors: count(Outcome::Failure),
             client_errors: count(Outcome::ClientError),
             redirects: count(Outcome::Redirect),
@@ -81,12 +81,12 @@ impl Load {
                 .rows()
                 .filter(|row| is_counted(row))
                 .sum::<Sums>()
-                .calls
+                .requests
         };
         Load {
-            redirects: count(|row| row.status.outcome() == Outcome::Redirect).min(self.calls),
+            redirects: count(|row| row.status.outcome() == Outcome::Redirect).min(self.requests),
             cancelled: count(|row| row.status == Status::CANCELLED),
-            sticky_calls: count(|row| row.set.is_some()),
+            sticky_requests: count(|row| row.set.is_some()),
             ..self
         }
     }
@@ -95,19 +95,19 @@ impl Load {
     pub fn successes(&self) -> u64 {
         [self.errors, self.client_errors, self.redirects]
             .into_iter()
-            .fold(self.calls, u64::saturating_sub)
+            .fold(self.requests, u64::saturating_sub)
     }
 
     /// The calls that chose their group one by one. Only these show whether it gets its share.
-    pub fn independent_calls(&self) -> u64 {
-        self.calls
+    pub fn independent_requests(&self) -> u64 {
+        self.requests
             .saturating_add(self.cancelled)
-            .saturating_sub(self.sticky_calls)
+            .saturating_sub(self.sticky_requests)
     }
 
     /// The number of calls that failed, were unreachable, or had a client error or a redirect.
     pub fn faults(&self) -> u64 {
-        (self.calls - self.successes()).saturating_add(self.unreachable)
+        (self.requests - self.successes()).saturating_add(self.unreachable)
     }
 
     /// The number of calls with a client error or a redirect.
@@ -117,24 +117,24 @@ impl Load {
 
     /// Whether most successful calls have a reported latency.
     pub fn is_timed(&self) -> bool {
-        self.latencies.calls() > self.successes() / 2
+        self.latencies.requests() > self.successes() / 2
     }
 
     /// The mean of the reported latencies. `None` without any.
     pub fn mean_latency(&self) -> Option<Duration> {
-        let seconds = self.latency_total.as_secs_f64() / self.latencies.calls() as f64;
+        let seconds = self.latency_total.as_secs_f64() / self.latencies.requests() as f64;
         Duration::try_from_secs_f64(seconds).ok()
     }
 
     /// The mean latency by Little's law. If no call has ended, it is a lower bound.
-    pub fn time_in_flight_per_call(&self) -> Duration {
-        self.time_in_flight / u32::try_from(self.calls.max(1)).unwrap_or(u32::MAX)
+    pub fn time_in_flight_per_request(&self) -> Duration {
+        self.time_in_flight / u32::try_from(self.requests.max(1)).unwrap_or(u32::MAX)
     }
 
-    /// [`Self::time_in_flight_per_call`], unless it is not needed or its samples are too few.
+    /// [`Self::time_in_flight_per_request`], unless it is not needed or its samples are too few.
     pub fn latency_estimate(&self) -> Option<Duration> {
         let is_useful = !self.is_timed() && self.time_in_flight >= TIME_IN_FLIGHT_MIN;
-        is_useful.then(|| self.time_in_flight_per_call())
+        is_useful.then(|| self.time_in_flight_per_request())
     }
 
     /// The sum of both.
@@ -142,20 +142,22 @@ impl Load {
         self.latencies.add(&other.latencies);
         Load {
             latencies: self.latencies,
-            calls: self.calls.saturating_add(other.calls),
+            requests: self.requests.saturating_add(other.requests),
             errors: self.errors.saturating_add(other.errors),
             ambiguous_errors: self.ambiguous_errors.saturating_add(other.ambiguous_errors),
             client_errors: self.client_errors.saturating_add(other.client_errors),
             redirects: self.redirects.saturating_add(other.redirects),
             cancelled: self.cancelled.saturating_add(other.cancelled),
-            sticky_calls: self.sticky_calls.saturating_add(other.sticky_calls),
-            fallback_calls: self.fallback_calls.saturating_add(other.fallback_calls),
+            sticky_requests: self.sticky_requests.saturating_add(other.sticky_requests),
+            fallback_requests: self
+                .fallback_requests
+                .saturating_add(other.fallback_requests),
             fallback_errors: self.fallback_errors.saturating_add(other.fallback_errors),
             retried: self.retried.saturating_add(other.retried),
             unreachable: self.unreachable.saturating_add(other.unreachable),
             time_in_flight: self.time_in_flight.saturating_add(other.time_in_flight),
             latency_total: self.latency_total.saturating_add(other.latency_total),
-            last_call_age: match (self.last_call_age, other.last_call_age) {
+            last_request_age: match (self.last_request_age, other.last_request_age) {
                 (Some(a), Some(b)) => Some(a.min(b)),
                 (a, b) => a.or(b),
             },

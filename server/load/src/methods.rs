@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::requests::method::OTHER;
 
 use crate::table::{Method, Sums, Table};
 
@@ -43,8 +43,10 @@ impl Methods {
                 .filter(|row| !row.status.is_unknown_method())
                 .sum();
             match self.chosen.get_mut(method) {
-                Some(score) => *score = score.saturating_add(served.calls),
-                None if served.calls > 0 => has_replaced |= self.propose(method, served.calls),
+                Some(score) => *score = score.saturating_add(served.requests),
+                None if served.requests > 0 => {
+                    has_replaced |= self.propose(method, served.requests)
+                }
                 None => {}
             }
         }
@@ -61,12 +63,12 @@ impl Methods {
     }
 
     /// Adds calls to a method that is not chosen yet. Returns whether it has replaced another one.
-    fn propose(&mut self, method: &Method, calls: u64) -> bool {
+    fn propose(&mut self, method: &Method, requests: u64) -> bool {
         let score = self
             .candidates
             .remove(method)
             .unwrap_or(0)
-            .saturating_add(calls);
+            .saturating_add(requests);
         if self.chosen.len() < METHODS_MAX {
             self.chosen.insert(method.clone(), score);
             return false;

@@ -43,7 +43,7 @@ struct Remainder {
     /// The faults that still count against the group.
     faults: u64,
     /// The calls of its other instances.
-    calls: u64,
+    requests: u64,
 }
 
 /// An instance with far more faults than the others of its group.
@@ -79,7 +79,7 @@ impl Candidate {
 
     /// The faults beyond those that the instance would have had at the rate of the others.
     fn extra_faults(&self) -> u64 {
-        let expected = (self.others.part() * self.rate.calls as f64) as u64;
+        let expected = (self.others.part() * self.rate.requests as f64) as u64;
         self.rate.faults.saturating_sub(expected)
     }
 }
@@ -116,14 +116,14 @@ impl<'a> Diagnosis<'a> {
                 .map(|instance| &**instance)
                 .collect();
 
-            for candidate in candidates(&rates, group_rate.calls, &instances) {
+            for candidate in candidates(&rates, group_rate.requests, &instances) {
                 let is_outlier = group_rate.faults >= FAILED_MIN
                     && candidate.stands_out()
                     && !was_alone(&candidate.id);
                 if is_outlier || known.contains(&candidate.id) {
                     let remainder = remainders.entry(group).or_insert(Remainder {
                         faults: faults_of_group,
-                        calls: candidate.others.calls,
+                        requests: candidate.others.requests,
                     });
                     remainder.faults = remainder.faults.saturating_sub(candidate.extra_faults());
                 }
@@ -169,9 +169,9 @@ impl<'a> Diagnosis<'a> {
             return rate;
         };
 
-        let calls = rate.calls.min(remainder.calls);
-        let faults = (rate.part() * calls as f64).round() as u64;
-        Rate { calls, faults }
+        let requests = rate.requests.min(remainder.requests);
+        let faults = (rate.part() * requests as f64).round() as u64;
+        Rate { requests, faults }
     }
 
     /// The best of the `others` with clearly fewer faults than `group`, and its rate.
@@ -185,12 +185,12 @@ impl<'a> Diagnosis<'a> {
     }
 }
 
-/// The `calls` to a release whose instance is not named, if they are most of its successes. The
+/// The `requests` to a release whose instance is not named, if they are most of its successes. The
 /// reports of a group and of its instances can arrive at different times, so a few calls are often
 /// unnamed.
-fn unnamed_calls(named: Rate, calls: u64) -> f64 {
-    let unnamed = calls.saturating_sub(named.calls) as f64;
-    let successes = calls.saturating_sub(named.faults) as f64;
+fn unnamed_requests(named: Rate, requests: u64) -> f64 {
+    let unnamed = requests.saturating_sub(named.requests) as f64;
+    let successes = requests.saturating_sub(named.faults) as f64;
     if unnamed > successes / 2.0 {
         unnamed
     } else {
@@ -200,11 +200,11 @@ fn unnamed_calls(named: Rate, calls: u64) -> f64 {
 
 /// The worst instances of one release, if there are others to compare them with.
 ///
-/// `calls` are all calls to the release. Callers may not name the instance of a successful call.
+/// `requests` are all calls to the release. Callers may not name the instance of a successful call.
 /// Such calls are divided by capacity among the `instances` that are ready or had faults.
 fn candidates(
     reported: &BTreeMap<InstanceId, Rate>,
-    calls: u64,
+    requests: u64,
     instances: &[&Instance],
 ) -> Vec<Candidate> {
     // An instance may have left since its faults, so that its capacity is not known. It then gets
@@ -220,15 +220,25 @@ fn candidates(
         }
     }
 
-    let unnamed = unnamed_calls(reported.values().copied().sum(), calls);
+    let unnamed = unnamed_requests(reported.values().copied().sum(), requests);
     let total: f64 = capacities.values().copied().map(f64::from).sum();
     let rates = capacities.into_iter().map(|(id, capacity)| {
-        let calls = (unnamed * f64::from(capacity) / total).round() as u64;
+        let requests = (unnamed * f64::from(capacity) / total).round() as u64;
         let named = reported.get(id).copied().unwrap_or_default();
-        (id, named.merge(Rate { calls, faults: 0 }))
+        (
+            id,
+            named.merge(Rate {
+                requests,
+                faults: 0,
+            }),
+        )
     });
-    let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.calls > 0).collect();
-    ranked.sort_by(|(_, a), (_, b)| b.part().total_cmp(&a.part()).then(b.calls.cmp(&a.calls)));
+    let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.requests > 0).collect();
+    ranked.sort_by(|(_, a), (_, b)| {
+        b.part()
+            .total_cmp(&a.part())
+            .then(b.requests.cmp(&a.requests))
+    });
 
     // The worst tenth, and at least one instance, are compared with the other instances.
     let worst_count = (ranked.len() / 10).max(1);

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use trimtab_proto::internal::v1::{
-    CallTotals, DependencyTotals, LoadResponse, LoadTotals, ServiceLoadTotals,
+    DependencyTotals, LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals,
 };
 
-use crate::causes::FailedCalls;
-use crate::dependencies::Calls;
+use crate::causes::FailedRequests;
+use crate::dependencies::Requests;
 use crate::load::called;
 use crate::samples::Samples;
 use crate::service_load::{ClusterLoad, ServiceLoad};
@@ -42,7 +42,7 @@ struct DependencyRow {
 pub struct Cursor {
     replicas: BTreeMap<u64, Option<u64>>,
     totals: HashMap<Row, RowTotals>,
-    outgoing: HashMap<(String, DependencyRow), Calls>,
+    outgoing: HashMap<(String, DependencyRow), Requests>,
 }
 
 /// Identifies one row of the totals of a replica.
@@ -59,7 +59,7 @@ struct Row {
 
 #[derive(Debug)]
 struct RowTotals {
-    calls: CallTotals,
+    requests: RequestTotals,
     table: Table,
     samples: Samples,
 }
@@ -117,23 +117,23 @@ impl Poll {
 
     /// The recent calls of each dependency in this poll, by the service and the group of the
     /// callers, and then the called service. A name is empty if the callers have not given it.
-    pub fn dependencies(&self) -> BTreeMap<(&str, &str, &str), Calls> {
-        let mut sums = BTreeMap::<_, Calls>::new();
+    pub fn dependencies(&self) -> BTreeMap<(&str, &str, &str), Requests> {
+        let mut sums = BTreeMap::<_, Requests>::new();
         for row in self.dependencies.values().flat_map(HashMap::values) {
             let sum = sums
                 .entry((&*row.caller_service, &*row.caller_group, &*row.service))
                 .or_default();
-            *sum = sum.merge(Calls::from_message(row.recent));
+            *sum = sum.merge(Requests::from_message(row.recent));
         }
         sums
     }
 
     /// The recent failed calls between services.
-    pub fn failed_calls(&self) -> FailedCalls {
-        let mut failed = FailedCalls::default();
+    pub fn failed_requests(&self) -> FailedRequests {
+        let mut failed = FailedRequests::default();
         for row in self.dependencies.values().flat_map(HashMap::values) {
             if let (Ok(caller), Ok(service)) = (row.caller_service.parse(), row.service.parse()) {
-                failed.add(caller, service, Calls::from_message(row.recent).errors);
+                failed.add(caller, service, Requests::from_message(row.recent).errors);
             }
         }
         failed
@@ -172,7 +172,7 @@ impl Poll {
     pub fn recent(&self) -> ClusterLoad {
         let mut cluster = ClusterLoad::default();
         cluster.unreachable.extend(self.unreachable());
-        cluster.failed_calls = self.failed_calls();
+        cluster.failed_requests = self.failed_requests();
 
         for name in self.services() {
             let service = cluster.services.entry(name.to_owned()).or_default();
@@ -201,7 +201,7 @@ impl Cursor {
             is_partial: poll.replicas.values().any(Option::is_none),
         };
         for service in services {
-            let mut load = self.advance_calls(&before, poll, service, &mut period.is_partial);
+            let mut load = self.advance_requests(&before, poll, service, &mut period.is_partial);
             self.advance_outgoing(&before, poll, service, &mut load);
             period.services.push(load);
         }
@@ -212,7 +212,7 @@ impl Cursor {
 
     /// Stores the totals of the calls to a service, and returns their growth since `before`. Sets
     /// `is_partial` if the growth of a row is not known.
-    fn advance_calls(
+    fn advance_requests(
         &mut self,
         before: &Cursor,
         poll: &Poll,
@@ -230,7 +230,7 @@ impl Cursor {
                 names: names.join(" "),
             };
             let current = RowTotals {
-                calls: row.totals.clone().unwrap_or_default(),
+                requests: row.totals.clone().unwrap_or_default(),
                 table: Table::from_messages(&row.methods),
                 samples: Samples::from_messages(&row.samples),
             };
@@ -266,7 +266,7 @@ impl Cursor {
         let outgoing = poll.dependencies.get(service).into_iter().flatten();
         for (dependency, row) in outgoing.filter(|(_, row)| row.is_verified) {
             let key = (service.to_owned(), dependency.clone());
-            let total = Calls::from_message(row.total);
+            let total = Requests::from_message(row.total);
 
             if let (Ok(group), Ok(called)) = (row.caller_group.parse(), row.service.parse()) {
                 let sum = load.outgoing.entry((group, called)).or_default();
@@ -301,7 +301,7 @@ fn add_growth(
         samples.subtract(&earlier.samples);
     }
 
-    let load = totals::since(row, earlier.map(|earlier| &earlier.calls));
+    let load = totals::since(row, earlier.map(|earlier| &earlier.requests));
     sum.add(row, load, &table, false);
     if samples.rows().len() > 0
         && let Ok(called) = called(&row.group)

@@ -13,7 +13,7 @@
 use std::iter::Sum;
 use std::time::Duration;
 
-use trimtab_proto::calls::{Outcome, Status};
+use trimtab_proto::requests::{Outcome, Status};
 
 use crate::fisher_test;
 use crate::load::Load;
@@ -58,7 +58,7 @@ pub enum Fault {
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Rate {
     /// All calls.
-    pub calls: u64,
+    pub requests: u64,
     /// The calls that had the fault.
     pub faults: u64,
 }
@@ -81,7 +81,7 @@ impl Fault {
     /// How many calls of `load` had this fault.
     pub fn rate(self, load: &Load) -> Rate {
         Rate {
-            calls: load.calls.saturating_add(load.unreachable),
+            requests: load.requests.saturating_add(load.unreachable),
             faults: match self {
                 Fault::Failure => load.errors.saturating_add(load.unreachable),
                 Fault::NoSuccess => load.faults(),
@@ -115,7 +115,7 @@ impl Rate {
         if self.part() <= lower.part() {
             return 1.0;
         }
-        let row = |rate: Rate| [rate.faults, rate.calls.saturating_sub(rate.faults)];
+        let row = |rate: Rate| [rate.faults, rate.requests.saturating_sub(rate.faults)];
         fisher_test::chance([row(self), row(lower)])
     }
 
@@ -124,9 +124,9 @@ impl Rate {
         let failed = load.errors.saturating_add(load.fallback_errors);
         let retried = load.retried.min(failed);
         Rate {
-            calls: load
-                .calls
-                .saturating_add(load.fallback_calls)
+            requests: load
+                .requests
+                .saturating_add(load.fallback_requests)
                 .saturating_sub(retried),
             faults: failed - retried,
         }
@@ -134,7 +134,7 @@ impl Rate {
 
     /// The part of the calls with a fault, 0 to 1.
     pub fn part(self) -> f64 {
-        self.faults as f64 / self.calls.max(1) as f64
+        self.faults as f64 / self.requests.max(1) as f64
     }
 
     /// The part as text, such as "3.0%".
@@ -145,7 +145,7 @@ impl Rate {
     /// The sum of both.
     pub fn merge(self, other: Rate) -> Rate {
         Rate {
-            calls: self.calls.saturating_add(other.calls),
+            requests: self.requests.saturating_add(other.requests),
             faults: self.faults.saturating_add(other.faults),
         }
     }
@@ -195,8 +195,8 @@ pub fn chance_bound(count: u64, total: u64, expected: f64) -> f64 {
 
 /// Whether a group got less than half of its share of `all` calls, beyond chance. `share` is 0 to
 /// 1.
-pub fn misses_share(calls: u64, all: u64, share: f64) -> bool {
-    (calls as f64) < all as f64 * share / 2.0 && !may_be_chance(calls, all, share)
+pub fn misses_share(requests: u64, all: u64, share: f64) -> bool {
+    (requests as f64) < all as f64 * share / 2.0 && !may_be_chance(requests, all, share)
 }
 
 /// Whether a count is above its limit by 3 standard deviations of a Poisson count, and 3 more.
@@ -207,13 +207,13 @@ pub fn clearly_exceeds(count: f64, limit: f64) -> bool {
 /// The median latency of `other`, if it is clearly faster than `load`: three quarters of the calls
 /// of `load` take more than 3 times that median. With few calls, they must take 3 times its p99.
 pub fn much_faster(load: &Load, other: &Load) -> Option<Duration> {
-    let calls = load.latencies.calls();
-    if calls < FEW_TIMED_MIN || other.latencies.calls() < TIMED_MIN {
+    let requests = load.latencies.requests();
+    if requests < FEW_TIMED_MIN || other.latencies.requests() < TIMED_MIN {
         return None;
     }
 
     let slow = load.latencies.quantile(1.0 - SLOW_PART)?;
-    let quantile = if calls >= TIMED_MIN { 0.5 } else { 0.99 };
+    let quantile = if requests >= TIMED_MIN { 0.5 } else { 0.99 };
     let baseline = other.latencies.quantile(quantile)?;
     let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * baseline.as_secs_f64());
     if is_faster {
@@ -226,11 +226,11 @@ pub fn much_faster(load: &Load, other: &Load) -> Option<Duration> {
 /// The estimated latency of a release without reported latencies, if it is far above another's.
 pub fn slow_estimate(load: &Load, other: &Load) -> Option<Duration> {
     let baseline = other
-        .time_in_flight_per_call()
+        .time_in_flight_per_request()
         .saturating_mul(ESTIMATE_FACTOR);
-    let has_calls = load.successes() >= FEW_TIMED_MIN && other.calls >= TIMED_MIN;
+    let has_requests = load.successes() >= FEW_TIMED_MIN && other.requests >= TIMED_MIN;
     load.latency_estimate()
-        .filter(|estimate| has_calls && *estimate > baseline.max(SLOW_ESTIMATE))
+        .filter(|estimate| has_requests && *estimate > baseline.max(SLOW_ESTIMATE))
 }
 
 #[cfg(test)]
@@ -241,8 +241,8 @@ mod tests {
 
     use super::*;
 
-    fn rate(calls: u64, faults: u64) -> Rate {
-        Rate { calls, faults }
+    fn rate(requests: u64, faults: u64) -> Rate {
+        Rate { requests, faults }
     }
 
     fn is_worse(one: (u64, u64), other: (u64, u64)) -> bool {
@@ -280,13 +280,13 @@ mod tests {
     #[test]
     fn releases_that_fail_equally_give_no_alarm() {
         let mut rng = SmallRng::seed_from_u64(7);
-        let mut calls = |calls: u64, part: f64| {
-            let failed = (0..calls).filter(|_| rng.random_bool(part)).count();
-            (calls, failed as u64)
+        let mut requests = |requests: u64, part: f64| {
+            let failed = (0..requests).filter(|_| rng.random_bool(part)).count();
+            (requests, failed as u64)
         };
         for part in [0.001, 0.01, 0.05, 0.3] {
             for _ in 0..1_000 {
-                let (few, many) = (calls(60, part), calls(3_000, part));
+                let (few, many) = (requests(60, part), requests(3_000, part));
                 assert!(
                     !is_worse(few, many) && !is_worse(many, few),
                     "{few:?} {many:?}"
@@ -297,9 +297,9 @@ mod tests {
 
     #[test]
     fn slow_release_is_detected_by_the_median() {
-        let took = |calls: &[(u64, u64)]| {
+        let took = |requests: &[(u64, u64)]| {
             let mut latencies = Latencies::default();
-            for (count, millis) in calls {
+            for (count, millis) in requests {
                 (0..*count).for_each(|_| latencies.count(Duration::from_millis(*millis)));
             }
             Load {

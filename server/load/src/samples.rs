@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status, method};
+use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
 use trimtab_proto::v1::ResponseSamples;
 use trimtab_registry::name::InstanceId;
 
@@ -68,7 +68,7 @@ impl Samples {
                 instance: InstanceId::parse(&message.instance_id).ok(),
                 has_fields: message.has_fields,
                 is_compressed: message.is_compressed,
-                lost: message.lost_traits.clone(),
+                lost: message.missing_features.clone(),
             };
             samples.add(sampled, message.responses);
         }
@@ -152,7 +152,7 @@ impl SampleTotals {
                 .map_or_else(String::new, InstanceId::to_string),
             has_fields: sampled.has_fields,
             is_compressed: sampled.is_compressed,
-            lost_traits: sampled.lost.clone(),
+            missing_features: sampled.lost.clone(),
             responses: total.responses,
         });
         messages.collect()
@@ -166,7 +166,7 @@ mod tests {
     fn lacking(name: &str) -> Samples {
         Samples::from_messages(&[ResponseSamples {
             method: "GET /".to_owned(),
-            lost_traits: vec![name.to_owned()],
+            missing_features: vec![name.to_owned()],
             responses: 1,
             ..ResponseSamples::default()
         }])

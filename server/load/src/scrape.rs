@@ -8,7 +8,7 @@ pub mod series;
 
 use std::collections::BTreeMap;
 
-use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::requests::method::OTHER;
 
 use self::names::{Metric, Served};
 use crate::table::{Row, Sums, Table};
@@ -27,11 +27,11 @@ const ROUNDING: f64 = 1e-9;
 /// The sums of one scrape, or their growth since an earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape {
-    /// The series that has most of the `calls`. `None` if the instance has no known series of
+    /// The series that has most of the `requests`. `None` if the instance has no known series of
     /// calls.
     pub served: Option<&'static Served>,
     /// The calls that the instance has served, by route, without probes.
-    pub calls: Table,
+    pub requests: Table,
     /// The other metrics of the instance.
     pub metrics: BTreeMap<Metric, f64>,
     /// Whether some routes count as "other", because there were too many.
@@ -65,7 +65,7 @@ impl Scrape {
 
         Some(Scrape {
             metrics: self.metrics_since(earlier)?,
-            calls: self.calls_since(earlier)?,
+            requests: self.requests_since(earlier)?,
             bad_values: BTreeMap::new(),
             ..*self
         })
@@ -105,15 +105,15 @@ impl Scrape {
     }
 
     /// The growth of the served calls. `None` if a row has fallen.
-    fn calls_since(&self, earlier: &Scrape) -> Option<Table> {
-        let mut calls = self.calls_known_to(earlier);
-        let mut old = earlier.calls_known_to(self);
-        for table in [&mut calls, &mut old] {
+    fn requests_since(&self, earlier: &Scrape) -> Option<Table> {
+        let mut requests = self.requests_known_to(earlier);
+        let mut old = earlier.requests_known_to(self);
+        for table in [&mut requests, &mut old] {
             table.retain(|route, _| self.is_comparable(earlier, &Part::Route(route.to_owned())));
         }
 
         let has_grown = |route, old: &Row| {
-            calls
+            requests
                 .of(route)
                 .iter()
                 .any(|new| new.is_like(old) && new.sums.combine(old.sums, u64::max) == new.sums)
@@ -125,30 +125,30 @@ impl Scrape {
             return None;
         }
 
-        calls.subtract(&old);
+        requests.subtract(&old);
         if self.has_mixed_latency {
-            calls = with_mean_of_all(&calls);
+            requests = with_mean_of_all(&requests);
         }
         // A latency means nothing without its count.
-        calls.retain(|_, row| row.sums.calls > 0);
-        Some(calls)
+        requests.retain(|_, row| row.sums.requests > 0);
+        Some(requests)
     }
 
     /// Joins the calls of two protocols.
     fn join(mut self, other: Scrape) -> Scrape {
-        if other.calls.calls() > self.calls.calls() {
+        if other.requests.requests() > self.requests.requests() {
             self.served = other.served;
         }
-        self.calls.merge(&other.calls);
+        self.requests.merge(&other.requests);
         self.has_overflow |= other.has_overflow;
         self.has_mixed_latency |= other.has_mixed_latency;
         self
     }
 
     /// Counts a route as "other" if the other scrape may have done so.
-    fn calls_known_to(&self, other: &Scrape) -> Table {
-        self.calls.renamed(|route| {
-            if other.has_overflow && other.calls.of(route).is_empty() {
+    fn requests_known_to(&self, other: &Scrape) -> Table {
+        self.requests.renamed(|route| {
+            if other.has_overflow && other.requests.of(route).is_empty() {
                 OTHER
             } else {
                 route
@@ -158,12 +158,13 @@ impl Scrape {
 }
 
 /// Gives each status of a route the mean latency of all its calls.
-fn with_mean_of_all(calls: &Table) -> Table {
-    let mut spread = calls.clone();
+fn with_mean_of_all(requests: &Table) -> Table {
+    let mut spread = requests.clone();
     spread.retain(|route, row| {
-        let all: Sums = calls.of(route).iter().sum();
-        row.sums.micros = (all.micros as f64 * row.sums.calls as f64 / all.calls as f64) as u64;
-        row.sums.calls > 0
+        let all: Sums = requests.of(route).iter().sum();
+        row.sums.micros =
+            (all.micros as f64 * row.sums.requests as f64 / all.requests as f64) as u64;
+        row.sums.requests > 0
     });
     spread
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use trimtab_proto::internal::v1::LoadTotals;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
-use crate::causes::FailedCalls;
-use crate::dependencies::Calls;
+use crate::causes::FailedRequests;
+use crate::dependencies::Requests;
 use crate::load::{Called, Load, called};
 use crate::rate::{Fault, Rate};
 use crate::samples::Samples;
@@ -19,7 +19,7 @@ pub struct ClusterLoad {
     /// Replicas that did not answer. The reports of their callers are missing.
     pub unreachable: Vec<u64>,
     /// The failed calls of all services, also of the ones that were not asked for.
-    pub failed_calls: FailedCalls,
+    pub failed_requests: FailedRequests,
 }
 
 /// The calls to one service.
@@ -41,7 +41,7 @@ pub struct ServiceLoad {
     pub identities: BTreeMap<String, BTreeMap<Called, Load>>,
     /// The calls from each group of this service to other services. Only a period of a rollout has
     /// them.
-    pub outgoing: BTreeMap<(GroupName, ServiceName), Calls>,
+    pub outgoing: BTreeMap<(GroupName, ServiceName), Requests>,
     /// The calls that a rollout has scraped from the instances, because no caller reports them.
     pub scraped: BTreeMap<Called, Load>,
 }
@@ -53,7 +53,7 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
     samples: BTreeMap::new(),
     instances: BTreeMap::new(),
     earlier: Rate {
-        calls: 0,
+        requests: 0,
         faults: 0,
     },
     identities: BTreeMap::new(),
@@ -88,7 +88,7 @@ impl ServiceLoad {
 
         if !message.instance_id.is_empty() {
             if let (Some(group), Ok(id)) = (called, InstanceId::parse(&message.instance_id))
-                && load.calls > 0
+                && load.requests > 0
             {
                 let sum = self
                     .instances
@@ -105,7 +105,7 @@ impl ServiceLoad {
             &mut self.scraped
         } else if message.identity.is_empty() {
             self.earlier = self.earlier.merge(Rate {
-                calls: message.earlier_calls,
+                requests: message.earlier_requests,
                 faults: message.earlier_errors,
             });
             if is_by_name {
@@ -116,7 +116,7 @@ impl ServiceLoad {
                 self.tables.entry(called.clone()).or_default().merge(table);
             }
             &mut self.groups
-        } else if load.calls > 0 || load.unreachable > 0 {
+        } else if load.requests > 0 || load.unreachable > 0 {
             self.identities.entry(message.identity.clone()).or_default()
         } else {
             return;
@@ -137,7 +137,7 @@ impl ServiceLoad {
 
     /// Whether [`Self::shown`] has the scraped calls.
     pub fn is_scraped(&self) -> bool {
-        self.scraped.values().any(|load| load.calls > 0)
+        self.scraped.values().any(|load| load.requests > 0)
     }
 
     /// A count of those calls to a group that followed the weights.

@@ -14,7 +14,7 @@ pub struct Summary {
     pub failures: Rate,
     /// The calls with a client error or a redirect.
     pub client_faults: u64,
-    timed_calls: f64,
+    timed_requests: f64,
     latency_seconds: f64,
 }
 
@@ -25,19 +25,19 @@ impl Summary {
         client_faults: u64,
         mean_latency: Option<Duration>,
     ) -> Summary {
-        let timed_calls = mean_latency.map_or(0.0, |_| failures.calls as f64);
+        let timed_requests = mean_latency.map_or(0.0, |_| failures.requests as f64);
         Summary {
             seconds: 0.0,
             failures,
             client_faults,
-            timed_calls,
-            latency_seconds: mean_latency.unwrap_or_default().as_secs_f64() * timed_calls,
+            timed_requests,
+            latency_seconds: mean_latency.unwrap_or_default().as_secs_f64() * timed_requests,
         }
     }
 
     /// The mean latency, in seconds. `None` if callers report no latency.
     pub fn mean_latency(&self) -> Option<f64> {
-        (self.timed_calls > 0.0).then(|| self.latency_seconds / self.timed_calls)
+        (self.timed_requests > 0.0).then(|| self.latency_seconds / self.timed_requests)
     }
 
     /// The sum of both.
@@ -46,7 +46,7 @@ impl Summary {
             seconds: self.seconds + other.seconds,
             failures: self.failures.merge(other.failures),
             client_faults: self.client_faults.saturating_add(other.client_faults),
-            timed_calls: self.timed_calls + other.timed_calls,
+            timed_requests: self.timed_requests + other.timed_requests,
             latency_seconds: self.latency_seconds + other.latency_seconds,
         }
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::sync::Arc;
 
-use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status, method};
-use trimtab_proto::v1::{CallCount, MethodCalls, MethodStatus};
+use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
+use trimtab_proto::v1::{MethodRequests, MethodStatus, RequestCount};
 
 /// The name of a method.
 pub type Method = Arc<str>;
@@ -30,7 +30,7 @@ pub struct Row {
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Sums {
     /// The number of calls.
-    pub calls: u64,
+    pub requests: u64,
     /// The time until their response headers.
     pub micros: u64,
     /// The time from their response headers to the end of their responses.
@@ -43,16 +43,16 @@ pub struct Sums {
 
 impl Table {
     /// Reads a table. An invalid name counts as "other", and an invalid set as none.
-    pub fn from_messages(methods: &[MethodCalls]) -> Table {
+    pub fn from_messages(methods: &[MethodRequests]) -> Table {
         let mut table = Table::default();
-        for MethodCalls { method, counts } in methods {
+        for MethodRequests { method, counts } in methods {
             for count in counts {
                 let set = count.bucket_set.and_then(|set| u8::try_from(set).ok());
                 let row = Row {
                     status: Status::from_number(count.status),
                     set: set.filter(|set| *set < BUCKET_SETS),
                     sums: Sums {
-                        calls: count.calls,
+                        requests: count.requests,
                         micros: count.latency_micros,
                         body_micros: count.body_micros,
                         bytes: count.response_bytes,
@@ -65,16 +65,16 @@ impl Table {
     }
 
     /// Converts the table into messages for another replica.
-    pub fn to_messages(&self) -> Vec<MethodCalls> {
-        let count = |row: &Row| CallCount {
+    pub fn to_messages(&self) -> Vec<MethodRequests> {
+        let count = |row: &Row| RequestCount {
             status: row.status.number(),
             bucket_set: row.set.map(u32::from),
-            calls: row.sums.calls,
+            requests: row.sums.requests,
             latency_micros: row.sums.micros,
             body_micros: row.sums.body_micros,
             response_bytes: row.sums.bytes,
         };
-        let methods = self.methods().map(|(method, rows)| MethodCalls {
+        let methods = self.methods().map(|(method, rows)| MethodRequests {
             method: method.to_string(),
             counts: rows.iter().map(count).collect(),
         });
@@ -107,7 +107,7 @@ impl Table {
             if let Some(old) = earlier.of(method).iter().find(|old| old.is_like(row)) {
                 let growth = row.sums.combine(old.sums, u64::wrapping_sub);
                 let differences = [
-                    growth.calls,
+                    growth.requests,
                     growth.micros,
                     growth.body_micros,
                     growth.bytes,
@@ -133,8 +133,8 @@ impl Table {
     }
 
     /// The number of all calls.
-    pub fn calls(&self) -> u64 {
-        self.rows().sum::<Sums>().calls
+    pub fn requests(&self) -> u64 {
+        self.rows().sum::<Sums>().requests
     }
 
     /// Keeps only some rows. `keep` may change their sums.
@@ -163,10 +163,10 @@ impl Table {
     /// Whether one set of sticky users has over nine tenths of the calls with some statuses.
     pub fn is_of_one_set(&self, is_wanted: impl Fn(Status) -> bool) -> bool {
         let rows = || self.rows().filter(|row| is_wanted(row.status));
-        let all = rows().sum::<Sums>().calls;
+        let all = rows().sum::<Sums>().requests;
         (0..BUCKET_SETS).any(|set| {
             let of_set: Sums = rows().filter(|row| row.set == Some(set)).sum();
-            of_set.calls as f64 > 0.9 * all as f64
+            of_set.requests as f64 > 0.9 * all as f64
         })
     }
 
@@ -177,7 +177,7 @@ impl Table {
             let mut by_status: BTreeMap<Status, Sums> = BTreeMap::new();
             for row in rows
                 .iter()
-                .filter(|row| row.sums.calls > 0 && is_wanted(row.status.outcome()))
+                .filter(|row| row.sums.requests > 0 && is_wanted(row.status.outcome()))
             {
                 let sums = by_status.entry(row.status).or_default();
                 *sums = sums.merge(row.sums);
@@ -187,12 +187,12 @@ impl Table {
                 method: method.to_string(),
                 status: status.to_string(),
                 is_failure: status.outcome() == Outcome::Failure,
-                calls: sums.calls,
-                method_calls: rows.iter().sum::<Sums>().calls,
+                requests: sums.requests,
+                method_requests: rows.iter().sum::<Sums>().requests,
             }));
         }
 
-        all.sort_by_key(|entry| Reverse((entry.is_failure, entry.calls)));
+        all.sort_by_key(|entry| Reverse((entry.is_failure, entry.requests)));
         all
     }
 }
@@ -227,7 +227,7 @@ impl Sums {
 
     pub(crate) fn combine(self, other: Sums, operation: impl Fn(u64, u64) -> u64) -> Sums {
         Sums {
-            calls: operation(self.calls, other.calls),
+            requests: operation(self.requests, other.requests),
             micros: operation(self.micros, other.micros),
             body_micros: operation(self.body_micros, other.body_micros),
             bytes: operation(self.bytes, other.bytes),

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::iter;
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::{CallTotals, LoadTotals, TablePeriod};
+use trimtab_proto::internal::v1::{LoadTotals, RequestTotals, TablePeriod};
 use trimtab_proto::latency::Latencies;
-use trimtab_proto::v1::MethodCalls;
+use trimtab_proto::v1::MethodRequests;
 
 use crate::load::{LOAD_WINDOW, Load};
 use crate::methods::Methods;
@@ -16,15 +16,15 @@ use crate::table::{Sums, Table};
 
 /// The most calls that one report adds. Totals wrap around, so a larger number could cancel the
 /// calls of other reports.
-const CALLS_PER_REPORT_MAX: u64 = u32::MAX as u64;
+const REQUESTS_PER_REPORT_MAX: u64 = u32::MAX as u64;
 
 /// The most calls that one row adds to a period. The limit keeps sums over hours from overflowing.
-const CALLS_PER_PERIOD_MAX: u64 = 1 << 40;
+const REQUESTS_PER_PERIOD_MAX: u64 = 1 << 40;
 
 /// The most that one report adds to a row of the table, for the same reason as
-/// [`CALLS_PER_REPORT_MAX`].
+/// [`REQUESTS_PER_REPORT_MAX`].
 const SUMS_PER_REPORT_MAX: Sums = Sums {
-    calls: CALLS_PER_REPORT_MAX,
+    requests: REQUESTS_PER_REPORT_MAX,
     micros: 1 << 46,
     body_micros: 1 << 46,
     bytes: 1 << 46,
@@ -43,7 +43,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 /// The totals of one group, instance or identity.
 #[derive(Debug, Default)]
 pub struct Series {
-    totals: CallTotals,
+    totals: RequestTotals,
     /// The calls by method. Only the series of a group has them.
     table: Table,
     /// The samples of responses. Only the series of a group has them, during a rollout.
@@ -52,7 +52,7 @@ pub struct Series {
     checkpoints: VecDeque<Checkpoint>,
     /// The totals at two earlier times, the older first.
     marks: [Mark; 2],
-    last_call: Option<Duration>,
+    last_request: Option<Duration>,
     last_fault: Option<Duration>,
 }
 
@@ -62,7 +62,7 @@ struct Checkpoint {
     /// The time of the first of these reports.
     at: Duration,
     /// The totals of the series before these reports.
-    before: CallTotals,
+    before: RequestTotals,
     /// The calls of these reports, by method.
     table: Table,
 }
@@ -70,15 +70,15 @@ struct Checkpoint {
 #[derive(Clone, Copy, Debug, Default)]
 struct Mark {
     at: Duration,
-    calls: u64,
+    requests: u64,
     errors: u64,
 }
 
 impl Series {
     /// Adds a report that has arrived now.
     pub fn add(&mut self, now: Duration, load: &Load) {
-        let called_at = load.last_call_age.map(|age| now.saturating_sub(age));
-        self.last_call = self.last_call.max(called_at);
+        let called_at = load.last_request_age.map(|age| now.saturating_sub(age));
+        self.last_request = self.last_request.max(called_at);
         if load.faults() > 0 {
             self.last_fault = Some(now);
         }
@@ -87,7 +87,7 @@ impl Series {
             let before = self.before_window(now);
             let mark = Mark {
                 at: now,
-                calls: before.calls,
+                requests: before.requests,
                 errors: before.errors,
             };
             self.marks = [self.marks[1], mark];
@@ -147,7 +147,7 @@ impl Series {
     }
 
     /// The table of a period.
-    pub fn table(&self, now: Duration, period: TablePeriod) -> Vec<MethodCalls> {
+    pub fn table(&self, now: Duration, period: TablePeriod) -> Vec<MethodRequests> {
         match period {
             TablePeriod::Unspecified => Vec::new(),
             TablePeriod::Total => self.table.to_messages(),
@@ -164,7 +164,7 @@ impl Series {
     }
 
     /// The totals at the start of the last [`LOAD_WINDOW`].
-    fn before_window(&self, now: Duration) -> &CallTotals {
+    fn before_window(&self, now: Duration) -> &RequestTotals {
         let first = self
             .checkpoints
             .iter()
@@ -192,10 +192,10 @@ impl Series {
     }
 
     /// The calls of the last [`LOAD_WINDOW`].
-    pub fn recent_calls(&self, now: Duration) -> u64 {
+    pub fn recent_requests(&self, now: Duration) -> u64 {
         self.totals
-            .calls
-            .wrapping_sub(self.before_window(now).calls)
+            .requests
+            .wrapping_sub(self.before_window(now).requests)
     }
 
     /// The message, without the names of what was called.
@@ -203,12 +203,12 @@ impl Series {
         let before = self.before_window(now);
         let [older_mark, _] = self.marks;
         LoadTotals {
-            earlier_calls: before.calls.wrapping_sub(older_mark.calls),
+            earlier_requests: before.requests.wrapping_sub(older_mark.requests),
             earlier_errors: before.errors.wrapping_sub(older_mark.errors),
             totals: Some(self.totals.clone()),
             before_window: Some(before.clone()),
-            last_call_age: self
-                .last_call
+            last_request_age: self
+                .last_request
                 .and_then(|at| now.saturating_sub(at).try_into().ok()),
             ..LoadTotals::default()
         }
@@ -219,20 +219,20 @@ fn is_in_window(at: Duration, now: Duration) -> bool {
     at + LOAD_WINDOW > now
 }
 
-fn add(totals: &mut CallTotals, load: &Load) {
-    let calls = load.calls.min(CALLS_PER_REPORT_MAX);
-    totals.calls = totals.calls.wrapping_add(calls);
-    totals.errors = totals.errors.wrapping_add(load.errors.min(calls));
+fn add(totals: &mut RequestTotals, load: &Load) {
+    let requests = load.requests.min(REQUESTS_PER_REPORT_MAX);
+    totals.requests = totals.requests.wrapping_add(requests);
+    totals.errors = totals.errors.wrapping_add(load.errors.min(requests));
 
     let count = |total: &mut u64, count: u64| {
-        *total = total.wrapping_add(count.min(CALLS_PER_REPORT_MAX));
+        *total = total.wrapping_add(count.min(REQUESTS_PER_REPORT_MAX));
     };
     count(&mut totals.ambiguous_errors, load.ambiguous_errors);
     count(&mut totals.client_errors, load.client_errors);
     count(&mut totals.redirects, load.redirects);
     count(&mut totals.cancelled, load.cancelled);
-    count(&mut totals.sticky_calls, load.sticky_calls);
-    count(&mut totals.fallback_calls, load.fallback_calls);
+    count(&mut totals.sticky_requests, load.sticky_requests);
+    count(&mut totals.fallback_requests, load.fallback_requests);
     count(&mut totals.fallback_errors, load.fallback_errors);
     count(&mut totals.retried, load.retried);
     count(&mut totals.unreachable, load.unreachable);
@@ -254,21 +254,21 @@ fn add(totals: &mut CallTotals, load: &Load) {
 ///
 /// A replica can drop a row, and begin it again at 0. Then, and without `earlier`, the result has
 /// the calls of the last [`LOAD_WINDOW`].
-pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
-    let zero = CallTotals::default();
+pub(crate) fn since(row: &LoadTotals, earlier: Option<&RequestTotals>) -> Load {
+    let zero = RequestTotals::default();
     let later = row.totals.as_ref().unwrap_or(&zero);
 
     // Totals wrap around, so they cannot be compared with `<`. A difference in the upper half of
     // the range means that a counter has fallen, which happens when its row was begun again.
-    let counters = |totals: &CallTotals| {
+    let counters = |totals: &RequestTotals| {
         [
-            totals.calls,
+            totals.requests,
             totals.errors,
             totals.client_errors,
             totals.unreachable,
         ]
     };
-    let has_grown = |earlier: &&CallTotals| {
+    let has_grown = |earlier: &&RequestTotals| {
         let mut both = counters(later).into_iter().zip(counters(earlier));
         both.all(|(later, earlier)| later.wrapping_sub(earlier) < u64::MAX / 2)
     };
@@ -277,8 +277,8 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
         .or(row.before_window.as_ref())
         .unwrap_or(&zero);
 
-    let growth = |field: fn(&CallTotals) -> u64| field(later).wrapping_sub(field(earlier));
-    let count = |field| growth(field).min(CALLS_PER_PERIOD_MAX);
+    let growth = |field: fn(&RequestTotals) -> u64| field(later).wrapping_sub(field(earlier));
+    let count = |field| growth(field).min(REQUESTS_PER_PERIOD_MAX);
     let earlier_buckets = earlier.latency_buckets.iter().chain(iter::repeat(&0));
     let buckets: Vec<u32> = later
         .latency_buckets
@@ -289,22 +289,22 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
         .collect();
 
     Load {
-        calls: count(|totals| totals.calls),
+        requests: count(|totals| totals.requests),
         errors: count(|totals| totals.errors),
         ambiguous_errors: count(|totals| totals.ambiguous_errors),
         client_errors: count(|totals| totals.client_errors),
         redirects: count(|totals| totals.redirects),
         cancelled: count(|totals| totals.cancelled),
-        sticky_calls: count(|totals| totals.sticky_calls),
-        fallback_calls: count(|totals| totals.fallback_calls),
+        sticky_requests: count(|totals| totals.sticky_requests),
+        fallback_requests: count(|totals| totals.fallback_requests),
         fallback_errors: count(|totals| totals.fallback_errors),
         retried: count(|totals| totals.retried),
         unreachable: count(|totals| totals.unreachable),
         time_in_flight: Duration::from_millis(growth(|totals| totals.in_flight_millis)),
         latency_total: Duration::from_micros(growth(|totals| totals.latency_micros)),
         latencies: Latencies::from_counts(&buckets).unwrap_or_default(),
-        last_call_age: row
-            .last_call_age
+        last_request_age: row
+            .last_request_age
             .as_ref()
             .and_then(trimtab_proto::duration::parse),
     }
@@ -314,10 +314,10 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
 mod tests {
     use super::*;
 
-    fn failed(calls: u64) -> Load {
+    fn failed(requests: u64) -> Load {
         Load {
-            calls,
-            errors: calls,
+            requests,
+            errors: requests,
             ..Load::default()
         }
     }
@@ -328,7 +328,7 @@ mod tests {
         for tenth in 0..1_000 {
             series.add(Duration::from_millis(100 * tenth), &failed(1));
         }
-        assert_eq!(series.totals.calls, 1_000);
+        assert_eq!(series.totals.requests, 1_000);
         assert_eq!(series.checkpoints.len(), 34);
         assert_eq!(series.recent_errors(Duration::from_secs(100)), 97);
         assert_eq!(series.recent_errors(Duration::from_secs(110)), 0);
@@ -352,7 +352,7 @@ mod tests {
         for second in 0..3_600 {
             let now = Duration::from_secs(second);
             series.add(now, &failed(1));
-            let earlier = series.message(now).earlier_calls;
+            let earlier = series.message(now).earlier_requests;
             assert!(
                 (second.saturating_sub(9).min(290)..=600).contains(&earlier),
                 "{second}: {earlier}"

@@ -22,7 +22,7 @@ fn parse(text: impl AsRef<[u8]>) -> Result<Scrape, ScrapeError> {
     parser.finish()
 }
 
-fn calls(route: &str, code: u16, count: u32) -> String {
+fn requests(route: &str, code: u16, count: u32) -> String {
     format!("http_requests_total{{handler=\"{route}\",code=\"{code}\"}} {count}\n")
 }
 
@@ -44,13 +44,13 @@ fn values_of_each_exporter_are_those_in_the_golden_file() {
             file.file_stem().unwrap().display(),
             scrape.served.unwrap().count
         );
-        for (route, rows) in scrape.since(&Scrape::default()).unwrap().calls.methods() {
+        for (route, rows) in scrape.since(&Scrape::default()).unwrap().requests.methods() {
             let rows = rows.iter().map(|row| {
                 format!(
                     "{} x {} in {} ms",
-                    row.sums.calls,
+                    row.sums.requests,
                     row.status,
-                    row.sums.micros / row.sums.calls / 1_000
+                    row.sums.micros / row.sums.requests / 1_000
                 )
             });
             found += &format!("  {route}: {}\n", Vec::from_iter(rows).join(", "));
@@ -74,8 +74,8 @@ fn calls_of_asp_net_core_count_once() {
     let otel = r#"
         http_server_request_duration_seconds_count{http_request_method="GET",http_response_status_code="500",http_route="items/{id}"} 2"#;
     for text in [prometheus_net, otel, &[prometheus_net, otel].concat()] {
-        let calls = parse(text).unwrap().calls;
-        assert_eq!(probes::busiest(&calls), "GET items/{id} (2)");
+        let requests = parse(text).unwrap().requests;
+        assert_eq!(probes::busiest(&requests), "GET items/{id} (2)");
     }
 }
 
@@ -87,9 +87,9 @@ fn name_of_a_handler_is_a_probe_if_it_is_that_of_the_path() {
         "user-metrics",
         "/a.health",
     ];
-    let text = String::from_iter(names.map(|name| calls(name, 200, 1)));
+    let text = String::from_iter(names.map(|name| requests(name, 200, 1)));
     assert_eq!(
-        probes::busiest(&parse(text).unwrap().calls),
+        probes::busiest(&parse(text).unwrap().requests),
         "/a.health (1), user-metrics (1)"
     );
 }
@@ -135,14 +135,14 @@ fn bad_lines_are_skipped_and_other_pages_are_errors() {
 #[test]
 fn long_or_malformed_line_leaves_the_others_and_invalid_utf8_still_counts() {
     let text = [
-        calls(&"/a".repeat(10_000), 404, 1).as_bytes(),
+        requests(&"/a".repeat(10_000), 404, 1).as_bytes(),
         b"http_requests_total{handler=\"/b,code=200} 2\n",
         b"http_requests_total{handler=\"/c\xff\",code=\"500\"} 4\n",
-        calls("/d", 200, 8).as_bytes(),
+        requests("/d", 200, 8).as_bytes(),
     ]
     .concat();
     assert_eq!(
-        probes::busiest(&parse(text).unwrap().calls),
+        probes::busiest(&parse(text).unwrap().requests),
         "/d (8), /c_ (4)"
     );
 }
@@ -151,7 +151,7 @@ fn long_or_malformed_line_leaves_the_others_and_invalid_utf8_still_counts() {
 fn counter_does_not_fall_when_its_value_makes_the_line_longer() {
     for bytes in (15_300..15_400).chain(16_300..16_400) {
         let [earlier, later] = [9, 1_000].map(|count| {
-            parse(calls(&"a".repeat(bytes), 200, count) + &calls("/b", 200, 1)).unwrap()
+            parse(requests(&"a".repeat(bytes), 200, count) + &requests("/b", 200, 1)).unwrap()
         });
         assert!(later.since(&earlier).is_some(), "{bytes}");
     }
@@ -181,7 +181,7 @@ fn bad_value_neither_lowers_nor_raises_a_counter_and_hides_no_other() {
         ];
         let found = scrapes.windows(2).map(|pair| {
             let growth = pair[1].since(&pair[0]).unwrap();
-            format!("{} {:?}", probes::busiest(&growth.calls), growth.metrics)
+            format!("{} {:?}", probes::busiest(&growth.requests), growth.metrics)
         });
         assert_eq!(
             Vec::from_iter(found),
@@ -196,14 +196,14 @@ fn interval_is_dropped_if_a_counter_falls_or_the_process_is_another() {
     let scrape = |count, start| {
         parse(format!(
             "{}process_start_time_seconds {start}",
-            calls("/a", 200, count)
+            requests("/a", 200, count)
         ))
         .unwrap()
     };
     let growth = |later: Scrape| {
         later
             .since(&scrape(5, 100))
-            .map(|growth| growth.calls.calls())
+            .map(|growth| growth.requests.requests())
     };
     assert_eq!(
         [
@@ -223,13 +223,13 @@ fn paths_of_a_scanner_neither_grow_a_scrape_nor_hide_a_route() {
         let scanned = String::from_iter(
             (0..paths)
                 .rev()
-                .map(|path| calls(&format!("/x{path}"), 404, 1)),
+                .map(|path| requests(&format!("/x{path}"), 404, 1)),
         );
-        parse(scanned + &calls("/real", 200, paths) + &calls("/up", 200, paths)).unwrap()
+        parse(scanned + &requests("/real", 200, paths) + &requests("/up", 200, paths)).unwrap()
     });
-    assert!(later.calls.methods().len() <= ROUTES_MAX);
+    assert!(later.requests.methods().len() <= ROUTES_MAX);
     assert_eq!(
-        probes::busiest(&later.since(&earlier).unwrap().calls),
+        probes::busiest(&later.since(&earlier).unwrap().requests),
         "/real (30), other (30)"
     );
 }
@@ -237,11 +237,11 @@ fn paths_of_a_scanner_neither_grow_a_scrape_nor_hide_a_route() {
 #[test]
 fn probes_explain_a_call_each_second_only_without_a_route_of_its_own() {
     for (route, is_explained) in [("", true), ("/", true), ("/cart", false)] {
-        let calls = parse(calls(route, 200, 60)).unwrap().calls;
+        let requests = parse(requests(route, 200, 60)).unwrap().requests;
         assert_eq!(
             [
-                probes::may_be_most(&calls, 60.0),
-                probes::unexplained(&calls, 60.0) == 0.0
+                probes::may_be_most(&requests, 60.0),
+                probes::unexplained(&requests, 60.0) == 0.0
             ],
             [is_explained; 2],
             "{route}"
@@ -256,7 +256,11 @@ fn calls_of_both_protocols_count_also_with_unusual_statuses() {
         http_requests_total{handler="/health/records",code="error"} 2
         grpc_server_handled_total{grpc_service="a.B",grpc_method="C",grpc_code="0"} 4
         grpc_server_handled_total{grpc_service="a.B",grpc_method="C",grpc_code="13"} 8"#;
-    let statuses = parse(text).unwrap().calls.statuses(|_| true);
-    let found = Vec::from_iter(statuses.iter().map(|entry| (entry.calls, entry.is_failure)));
+    let statuses = parse(text).unwrap().requests.statuses(|_| true);
+    let found = Vec::from_iter(
+        statuses
+            .iter()
+            .map(|entry| (entry.requests, entry.is_failure)),
+    );
     assert_eq!(found, [(8, true), (2, true), (4, false), (1, false)]);
 }

@@ -106,7 +106,7 @@ impl Registry {
             Command::Forget(asked) => self.forget(at, asked),
             Command::Revoke(asked) => self.revoke(at, asked),
             Command::StartRollout(asked) => self.start_rollout(at, asked),
-            Command::SteerRollout(asked) => self.steer_rollout(at, asked),
+            Command::UpdateRollout(asked) => self.update_rollout(at, asked),
             Command::MoveRollout(asked) => self.move_rollout(at, asked),
             Command::ConfirmNotification(asked) => self.confirm_notification(at, asked),
             Command::SyncInstances(asked) => self.sync_instances(at, asked),
@@ -135,7 +135,7 @@ impl Registry {
                 .iter()
                 .map(|canary| &canary.service)
                 .collect(),
-            Command::SteerRollout(asked) => vec![&asked.service],
+            Command::UpdateRollout(asked) => vec![&asked.service],
             _ => return,
         };
 

@@ -11,7 +11,7 @@ use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::Summary;
 use trimtab_proto::internal::v1::ServiceCheckpoint;
-use trimtab_proto::v1::{CanaryAnalysis, SignalAnswer, SignalResult};
+use trimtab_proto::v1::{CanaryAnalysis, SignalResult, SignalVerdict};
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Canary, Cause, IfNoData, Plan, Rollout};
@@ -32,7 +32,7 @@ use crate::reason::{Clause, Reason};
 use crate::sides::{Side, Sides};
 use crate::signals::options::{settings_of, signals_of};
 use crate::signals::{
-    CALLS, Comparison, FAILURES, LATENCY, OPEN_CALLS, RESTARTS, SUCCESSES, Signal, Source,
+    Comparison, ERROR_RATE, IN_FLIGHT, LATENCY, RESTARTS, SUCCESS_RATE, Signal, Source, TRAFFIC,
 };
 use crate::step::{self, MINUTE, Phase, Step, interval_seconds};
 use crate::wording::Wording;
@@ -41,7 +41,7 @@ use crate::wording::Wording;
 const CONNECTED_WITHIN: Duration = Duration::from_secs(6);
 
 /// An instance has had time to fill its caches after so many calls.
-const WARM_CALLS: u64 = 300;
+const WARM_REQUESTS: u64 = 300;
 
 #[derive(Debug)]
 pub(crate) struct Analysis {
@@ -52,7 +52,7 @@ pub(crate) struct Analysis {
     pub(crate) windows: Windows,
     compression: Compression,
     /// The calls that were in flight in the last interval.
-    open_calls: Option<Sides<f64>>,
+    in_flight: Option<Sides<f64>>,
     /// The calls of the last interval, if only the instances have counted them.
     pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
     /// The name of the group that gets calls which bypass the weights, and a text with their
@@ -99,7 +99,7 @@ struct Shared {
     control_starts: ColdStarts,
     /// The calls to the canary in all steps.
     #[prost(uint64, tag = "5")]
-    canary_calls: u64,
+    canary_requests: u64,
     /// The calls that the canary had open at the first step, or after the last step back. `None`
     /// until the first calls at a lower share are known.
     #[prost(double, optional, tag = "6")]
@@ -149,8 +149,8 @@ impl Analysis {
         shared.clock.seen = 0;
 
         let settings = HealthSettings {
-            failures: settings_of(plan, FAILURES),
-            successes: settings_of(plan, SUCCESSES),
+            failures: settings_of(plan, ERROR_RATE),
+            successes: settings_of(plan, SUCCESS_RATE),
             latency: settings_of(plan, LATENCY),
         };
         Self {
@@ -160,7 +160,7 @@ impl Analysis {
             metrics: Metrics::default(),
             windows: Windows::default(),
             compression: Compression::default(),
-            open_calls: None,
+            in_flight: None,
             scraped: Vec::new(),
             bypass: None,
             gone_intervals: 0,
@@ -218,7 +218,7 @@ impl Analysis {
         // Streams stay open after a step back, so the canary's open calls are measured anew, as old
         // streams. But if its open calls were found worse, they may be calls that hang, and must
         // not be excused as streams.
-        if is_step_back && !has_answer(&self.verdict, OPEN_CALLS, SignalAnswer::Worse) {
+        if is_step_back && !has_answer(&self.verdict, IN_FLIGHT, SignalVerdict::Fail) {
             self.shared.old_streams = None;
         }
         if step.phase == Phase::Shipped {
@@ -306,7 +306,7 @@ impl Analysis {
                 .time_in_flight
                 .div_duration_f64(step::interval(plan))
         });
-        let before = self.open_calls.replace(open).unwrap_or(open);
+        let before = self.in_flight.replace(open).unwrap_or(open);
         for side in Side::BOTH {
             interval.sides[side].opened = open[side] - before[side];
         }
@@ -364,28 +364,28 @@ impl Analysis {
         let shared = &mut self.shared;
         let verdict = &mut self.verdict;
 
-        let mut added = shared.clock.record(interval.calls());
+        let mut added = shared.clock.record(interval.requests());
         let sides = &mut interval.sides;
         if is_connecting {
             // Calls that found the canary unreachable while callers were connecting went to another
             // release, so they are no failures. If the canary has had no call for that reason, the
             // interval is no evidence, and adds no time to the step.
             let unreachable = std::mem::take(&mut sides.canary.load.unreachable);
-            let has_missed_calls = unreachable > 0 || ready.canary.is_empty();
-            if has_missed_calls && sides.canary.load.calls == 0 {
+            let has_missed_requests = unreachable > 0 || ready.canary.is_empty();
+            if has_missed_requests && sides.canary.load.requests == 0 {
                 added = 0;
             }
         }
         // If the plan does not require calls, each interval counts, with or without them.
-        if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == CALLS) {
+        if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == TRAFFIC) {
             added = 1;
         }
 
-        let calls = sides.as_ref().map(|sample| sample.load.calls);
-        verdict.canary_calls = verdict.canary_calls.saturating_add(calls.canary);
-        verdict.control_calls = verdict.control_calls.saturating_add(calls.control);
-        shared.canary_calls = shared.canary_calls.saturating_add(calls.canary);
-        if calls.control > 0 {
+        let requests = sides.as_ref().map(|sample| sample.load.requests);
+        verdict.canary_requests = verdict.canary_requests.saturating_add(requests.canary);
+        verdict.control_requests = verdict.control_requests.saturating_add(requests.control);
+        shared.canary_requests = shared.canary_requests.saturating_add(requests.canary);
+        if requests.control > 0 {
             let open = sides
                 .canary
                 .load
@@ -404,8 +404,8 @@ impl Analysis {
 
         // The canary is warm when it has had enough calls for each instance. If no call is reported
         // and the plan allows that, the condition is dropped, and only the time decides.
-        let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64
-            || shared.canary_calls == 0 && plan.if_no_data == IfNoData::Continue;
+        let is_warm = shared.canary_requests >= WARM_REQUESTS * ready.canary.len() as u64
+            || shared.canary_requests == 0 && plan.if_no_data == IfNoData::Continue;
         shared.clock.advance(added, moment.elapsed, is_warm);
 
         Context {
@@ -417,11 +417,11 @@ impl Analysis {
             clock: shared.clock,
             elapsed: moment.elapsed,
             now_ms: moment.now_ms,
-            calls: Sides::new(verdict.canary_calls, verdict.control_calls),
+            requests: Sides::new(verdict.canary_requests, verdict.control_requests),
             origin: interval.origin,
             metrics,
             cold_failures: shared.canary_starts.failures,
-            calls_after_cold_failure: shared.canary_starts.later_calls,
+            requests_after_cold_failure: shared.canary_starts.later_requests,
             has_baseline: self.health.has_baseline(),
             is_connecting,
             old_streams: shared.old_streams.unwrap_or(0.0),
@@ -441,10 +441,10 @@ impl Analysis {
             .iter()
             .rfind(|restart| restart.is_of_canary)
             .map(|restart| restart.exit.at_ms);
-        let first_calls = (rollout.step == Some(0)).then_some(rollout.step_started_at_ms);
+        let first_requests = (rollout.step == Some(0)).then_some(rollout.step_started_at_ms);
 
         let within = CONNECTED_WITHIN + step::interval(&rollout.plan);
-        let mut starts = [self.unready_at_ms, restart, first_calls]
+        let mut starts = [self.unready_at_ms, restart, first_requests]
             .into_iter()
             .flatten();
         starts.any(|at_ms| u128::from(now_ms.abs_diff(at_ms)) < within.as_millis())
@@ -530,7 +530,7 @@ impl Analysis {
             findings.signals.push((classification, reason));
             self.verdict.signals.push(SignalResult {
                 name: name.to_owned(),
-                answer: classification.answer().into(),
+                verdict: classification.verdict().into(),
                 message,
                 metrics: assessment.metrics,
             });
@@ -574,7 +574,7 @@ impl JudgedSignal {
             Some(comparison) => comparison.add(context, interval),
             None => health.assess(context),
         };
-        if self.signal.uses_served_calls(interval.origin) {
+        if self.signal.uses_served_requests(interval.origin) {
             assessment.add(Finding::FromInstanceMetrics);
         }
 
@@ -588,7 +588,7 @@ impl JudgedSignal {
                 ..Assessment::new(Classification::NotJudged, Finding::Ignored)
             };
         } else if let Some(earlier) = earlier
-            && earlier.answer() == SignalAnswer::Worse
+            && earlier.verdict() == SignalVerdict::Fail
             && is_count
             && context.step.phase <= Phase::Bake
         {
@@ -598,7 +598,7 @@ impl JudgedSignal {
             let stored = || vec![Finding::Stored(earlier.message.clone())];
             assessment.findings = self.findings.take().unwrap_or_else(stored);
             assessment.metrics = earlier.metrics.clone();
-        } else if assessment.classification == Classification::TooFewCalls
+        } else if assessment.classification == Classification::TooFewRequests
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {
             assessment.classification = Classification::NotJudged;

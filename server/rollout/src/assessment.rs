@@ -1,7 +1,7 @@
 //! What a signal gets to know about a rollout, and what it answers.
 
 use trimtab_load::threshold::Threshold;
-use trimtab_proto::v1::{Metric, MetricUnit, SignalAnswer};
+use trimtab_proto::v1::{Metric, MetricUnit, SignalVerdict};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Canary, Rollout};
 
@@ -27,14 +27,14 @@ pub(crate) struct Context<'a> {
     /// The wall clock, in milliseconds since the Unix epoch.
     pub(crate) now_ms: u64,
     /// The calls of this step.
-    pub(crate) calls: Sides<u64>,
+    pub(crate) requests: Sides<u64>,
     pub(crate) origin: Origin,
     /// What the instances count themselves.
     pub(crate) metrics: Sides<Release>,
     /// The failures of the canary that were left out as those of cold starts.
     pub(crate) cold_failures: u64,
     /// The calls to the canary since its last failure of a cold start.
-    pub(crate) calls_after_cold_failure: u64,
+    pub(crate) requests_after_cold_failure: u64,
     /// Whether the whole service can be compared with its time before the rollout.
     pub(crate) has_baseline: bool,
     /// Whether callers may not have connected to the canary yet.
@@ -74,7 +74,7 @@ pub(crate) enum Classification {
     Passes,
     NotJudged,
     /// The step waits for more calls, unless the plan continues without data.
-    TooFewCalls,
+    TooFewRequests,
     /// The whole service was beyond a threshold of its baseline a short time ago.
     ServiceUnsettled,
     Inconclusive,
@@ -118,12 +118,12 @@ impl Assessment {
 }
 
 impl Classification {
-    pub(crate) fn answer(self) -> SignalAnswer {
+    pub(crate) fn verdict(self) -> SignalVerdict {
         match self {
-            Classification::Passes => SignalAnswer::Passes,
-            Classification::NotJudged => SignalAnswer::NotJudged,
-            _ if self < Classification::ServiceWorse => SignalAnswer::Inconclusive,
-            _ => SignalAnswer::Worse,
+            Classification::Passes => SignalVerdict::Pass,
+            Classification::NotJudged => SignalVerdict::Skipped,
+            _ if self < Classification::ServiceWorse => SignalVerdict::Inconclusive,
+            _ => SignalVerdict::Fail,
         }
     }
 }
@@ -141,7 +141,7 @@ pub(crate) fn metric(
         canary: values.canary,
         control: values.control,
         threshold,
-        is_beyond: threshold.is_some() && values.canary > threshold,
+        exceeds_threshold: threshold.is_some() && values.canary > threshold,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutFinding, ServiceCheckpoint};
-use trimtab_proto::v1::{CanaryAnalysis, RolloutCause, SignalAnswer};
+use trimtab_proto::v1::{CanaryAnalysis, RolloutCause, SignalVerdict};
 use trimtab_registry::rollout::{Cause, Finding, Rollout};
 
 use crate::signals::SERVICE;
@@ -45,7 +45,7 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
     RolloutCheckpoint {
         rollout_id: rollout.id.0,
         services: services.collect(),
-        is_way_back_broken: stored.is_way_back_broken,
+        is_rollback_unsafe: stored.is_rollback_unsafe,
         step_back_reason: stored.step_back_reason,
         ..RolloutCheckpoint::default()
     }
@@ -73,15 +73,15 @@ pub(crate) fn unjudged_service(verdict: &CanaryAnalysis) -> Option<&str> {
     verdict
         .signals
         .iter()
-        .find(|result| result.name == SERVICE && result.answer() == SignalAnswer::NotJudged)
+        .find(|result| result.name == SERVICE && result.verdict() == SignalVerdict::Skipped)
         .map(|result| result.message.as_str())
 }
 
-pub(crate) fn has_answer(verdict: &CanaryAnalysis, signal: &str, answer: SignalAnswer) -> bool {
+pub(crate) fn has_answer(verdict: &CanaryAnalysis, signal: &str, answer: SignalVerdict) -> bool {
     verdict
         .signals
         .iter()
-        .any(|result| result.name == signal && result.answer() == answer)
+        .any(|result| result.name == signal && result.verdict() == answer)
 }
 
 pub(crate) fn finding_to_wire(finding: &Finding) -> RolloutFinding {

@@ -6,10 +6,10 @@ use trimtab_load::summary::{Summary, median};
 use crate::step::{LONG_WINDOW, MINUTE};
 
 /// An interval is silent if it has less than this part of the usual calls.
-const CALLS_PART_MIN: f64 = 0.25;
+const REQUESTS_PART_MIN: f64 = 0.25;
 
 /// A gap without calls may be chance if fewer calls than this are expected in it.
-const MISSING_CALLS_MIN: f64 = 10.0;
+const MISSING_REQUESTS_MIN: f64 = 10.0;
 
 /// The clock of one service.
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -22,16 +22,16 @@ pub(crate) struct Clock {
     pub(crate) silent: u32,
     /// The calls in those silent intervals.
     #[prost(uint64, tag = "3")]
-    pub(crate) silent_calls: u64,
+    pub(crate) silent_requests: u64,
     /// The mean calls of an interval. Silence lowers it slowly, because traffic can fall for good.
     #[prost(double, tag = "4")]
-    pub(crate) mean_calls: f64,
-    /// The number of intervals that `mean_calls` is the mean of.
+    pub(crate) mean_requests: f64,
+    /// The number of intervals that `mean_requests` is the mean of.
     #[prost(uint32, tag = "5")]
     weight: u32,
-    /// The value of `mean_calls` at the last interval that counted.
+    /// The value of `mean_requests` at the last interval that counted.
     #[prost(double, tag = "6")]
-    pub(crate) baseline_calls: f64,
+    pub(crate) baseline_requests: f64,
     /// How many intervals the last one has counted for.
     #[prost(uint32, tag = "7")]
     pub(crate) added: u32,
@@ -51,21 +51,21 @@ impl Clock {
     pub(crate) fn new(before: &[Summary], interval_seconds: u32) -> Self {
         let rates = before
             .iter()
-            .map(|minute| minute.failures.calls as f64 / minute.seconds);
+            .map(|minute| minute.failures.requests as f64 / minute.seconds);
         let baseline = median(rates);
-        let baseline_calls = baseline.unwrap_or(0.0) * f64::from(interval_seconds);
+        let baseline_requests = baseline.unwrap_or(0.0) * f64::from(interval_seconds);
         Self {
-            baseline_calls,
-            mean_calls: baseline_calls,
+            baseline_requests,
+            mean_requests: baseline_requests,
             weight: baseline.map_or(0, |_| LONG_WINDOW),
             ..Self::default()
         }
     }
 
     /// Whether calls are missing. A quiet service has gaps without a call all the time.
-    pub(crate) fn lacks_calls(&self) -> bool {
-        let expected = self.baseline_calls * f64::from(self.silent);
-        self.silent > 0 && (expected == 0.0 || expected >= MISSING_CALLS_MIN)
+    pub(crate) fn lacks_requests(&self) -> bool {
+        let expected = self.baseline_requests * f64::from(self.silent);
+        self.silent > 0 && (expected == 0.0 || expected >= MISSING_REQUESTS_MIN)
     }
 
     /// Advances the clock by `added` intervals. No more intervals can count than have `elapsed` in
@@ -78,29 +78,29 @@ impl Clock {
     }
 
     /// Records the calls of an interval. Returns the number of intervals that they stand for.
-    pub(crate) fn record(&mut self, calls: u64) -> u32 {
+    pub(crate) fn record(&mut self, requests: u64) -> u32 {
         self.weight = (self.weight + 1).min(60 * MINUTE);
-        self.mean_calls += (calls as f64 - self.mean_calls) / f64::from(self.weight);
+        self.mean_requests += (requests as f64 - self.mean_requests) / f64::from(self.weight);
 
-        if calls == 0 || (calls as f64) < CALLS_PART_MIN * self.mean_calls {
+        if requests == 0 || (requests as f64) < REQUESTS_PART_MIN * self.mean_requests {
             self.silent = self.silent.saturating_add(1);
-            self.silent_calls = self.silent_calls.saturating_add(calls);
+            self.silent_requests = self.silent_requests.saturating_add(requests);
             return 0;
         }
 
         // Some services get their calls in bursts. A burst counts for as many intervals as its
         // calls would usually take, but only for itself and the silent intervals of the minute
         // before it. Otherwise the step of such a service would take many times its planned time.
-        let baseline = std::mem::replace(&mut self.baseline_calls, self.mean_calls);
+        let baseline = std::mem::replace(&mut self.baseline_requests, self.mean_requests);
         let covered = if baseline > 0.0 {
-            (calls as f64 / baseline).round() as u32
+            (requests as f64 / baseline).round() as u32
         } else {
             1
         };
         let counted = covered.clamp(1, self.silent.min(MINUTE) + 1);
 
         self.silent = 0;
-        self.silent_calls = 0;
+        self.silent_requests = 0;
         counted
     }
 }

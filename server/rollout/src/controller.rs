@@ -175,7 +175,7 @@ impl Controller {
         troubled: &Troubled,
         now_ms: u64,
     ) -> Vec<Decision> {
-        let failed_calls = poll.failed_calls();
+        let failed_requests = poll.failed_requests();
         let mut decisions = Vec::new();
         for (id, tracked) in &mut self.rollouts {
             if tracked.ticks_left > 0 {
@@ -196,7 +196,7 @@ impl Controller {
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
                 let causes = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
-                    let cause = failed_calls.cause_of(&canary.service, errors, troubled)?;
+                    let cause = failed_requests.cause_of(&canary.service, errors, troubled)?;
                     // A dependency that is part of this rollout is no external cause, so the
                     // rollout must not wait for it to recover.
                     if rollout.canary(&cause.service).is_some() {
@@ -310,7 +310,7 @@ fn is_news(rollout: &Rollout, next_move: Move, finding: &Finding) -> bool {
     match next_move {
         Move::Stay => false,
         Move::Hold => {
-            !matches!(rollout.state, State::Held | State::Done)
+            !matches!(rollout.state, State::Held | State::Completed)
                 || rollout.finding.cause != finding.cause
         }
         _ => true,

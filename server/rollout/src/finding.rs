@@ -3,7 +3,7 @@
 #![allow(missing_docs, reason = "`wording` has the message for every variant")]
 
 use trimtab_load::rate::Fault;
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_proto::v1::Metric;
 use trimtab_registry::name::{GroupName, InstanceId};
 

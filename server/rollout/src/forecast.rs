@@ -80,7 +80,7 @@ impl Traffic {
             return format!(
                 "no recent traffic to {service} is on record. A verdict needs at least {} requests \
                  to {group}",
-                quiet::CALLS_MIN
+                quiet::REQUESTS_MIN
             );
         }
 
@@ -90,11 +90,11 @@ impl Traffic {
             "at {:.1} req/s, {group} will receive about {requests:.0} requests",
             self.rate
         );
-        if requests < quiet::CALLS_MIN {
+        if requests < quiet::REQUESTS_MIN {
             return format!(
                 "{expected}. A verdict needs {}, which will take about {}",
-                quiet::CALLS_MIN,
-                minutes(quiet::CALLS_MIN / canary_rate)
+                quiet::REQUESTS_MIN,
+                minutes(quiet::REQUESTS_MIN / canary_rate)
             );
         }
         if step.relies_on_baseline {
@@ -103,7 +103,7 @@ impl Traffic {
                  baseline's error rate or three times its latency"
             );
         }
-        if requests >= quiet::QUIET_CALLS {
+        if requests >= quiet::QUIET_REQUESTS {
             return format!("{expected}, which is enough for a full comparison");
         }
 
@@ -112,9 +112,9 @@ impl Traffic {
             "{expected}, so an error rate of {:.1}% could go unnoticed. A full comparison needs \
              --for {}",
             100.0 * 3.0 / requests,
-            minutes(quiet::QUIET_CALLS / canary_rate)
+            minutes(quiet::QUIET_REQUESTS / canary_rate)
         );
-        let percent = (100.0 * self.share * quiet::QUIET_CALLS / requests).ceil();
+        let percent = (100.0 * self.share * quiet::QUIET_REQUESTS / requests).ceil();
         if percent <= 50.0 {
             summary += &format!(" or a share of {percent}%");
         }
@@ -128,7 +128,7 @@ fn request_rate(history: &History, canary: &Canary, now_ms: u64) -> f64 {
 
     let minutes = history.minutes(canary.service.as_str(), &groups, now_ms);
     let recent: Summary = minutes.into_iter().take(RATE_MINUTES).sum();
-    recent.failures.calls as f64 / recent.seconds.max(1.0)
+    recent.failures.requests as f64 / recent.seconds.max(1.0)
 }
 
 /// Warns about a missing baseline, unless this bake will record one from the control's traffic.
@@ -150,7 +150,9 @@ fn missing_baseline(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<St
     }
 
     let shortest = step::interval(&bake.plan) * SETTLING;
-    let needed = shortest.as_secs_f64().max(health::CALLS_MIN / control_rate);
+    let needed = shortest
+        .as_secs_f64()
+        .max(health::REQUESTS_MIN / control_rate);
     (needed > traffic.seconds)
         .then(|| format!("{problem}. Recording it takes --for {}", minutes(needed)))
 }

@@ -19,7 +19,7 @@ use trimtab_registry::rollout::{Plan, SAFE_SHARE_MAX};
 use trimtab_registry::route::WHOLE;
 
 use self::baseline::Baseline;
-pub(crate) use self::baseline::CALLS_MIN;
+pub(crate) use self::baseline::REQUESTS_MIN;
 use self::successes::Successes;
 use crate::assessment::{Assessment, Classification, Context, metric};
 use crate::finding::{NoData, Service};
@@ -148,7 +148,7 @@ impl Health {
     }
 
     pub(crate) fn add(&mut self, context: &Context<'_>, interval: &Interval) {
-        if interval.calls() == 0 {
+        if interval.requests() == 0 {
             return;
         }
 
@@ -165,7 +165,7 @@ impl Health {
             let sample = &interval.sides[side];
             let outliers = &mut self.outliers[side];
             let failures = &failed[side];
-            outliers.add(failures, sample.unnamed_calls(), &context.ready[side]);
+            outliers.add(failures, sample.unnamed_requests(), &context.ready[side]);
             // A call that found its release unreachable went to the other release, so it has not
             // failed for the service.
             let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
@@ -176,13 +176,13 @@ impl Health {
             // right away, but its successful streams only when they complete.
             let mut faults = faults(side, Fault::NoSuccess, &self.settings.successes);
             let opened = interval.sides[side].opened.round();
-            faults.all.calls = (faults.all.calls + opened).max(faults.all.total);
+            faults.all.requests = (faults.all.requests + opened).max(faults.all.total);
             faults
         });
 
         if self.is_usual_time(context) {
             let control = &interval.sides.control;
-            self.state.baseline.add_first_calls(
+            self.state.baseline.add_first_requests(
                 context.clock.added,
                 failures.control,
                 unsuccessful.control.all,
@@ -236,9 +236,9 @@ impl Health {
         if self.window.last(SETTLING).len() == SETTLING as usize {
             self.state.before_step_back = None;
             let minutes = self.last(SETTLING).failures;
-            let has_all_calls = context.step.phase == Phase::Shipped;
+            let has_all_requests = context.step.phase == Phase::Shipped;
             let baseline = &mut self.state.baseline;
-            if baseline.forget_outage(minutes, SERVICE_FAILURES, has_all_calls) {
+            if baseline.forget_outage(minutes, SERVICE_FAILURES, has_all_requests) {
                 self.state.step_failures = minutes;
             }
         }
@@ -287,7 +287,10 @@ impl Health {
         let metrics = self.metrics(values);
         let finding = Service::BeyondBaseline {
             share: context.step.share,
-            metric: metrics.iter().find(|metric| metric.is_beyond)?.clone(),
+            metric: metrics
+                .iter()
+                .find(|metric| metric.exceeds_threshold)?
+                .clone(),
         };
         Some(Assessment {
             metrics,
@@ -337,7 +340,9 @@ impl Health {
             return Assessment::new(Classification::ServiceWorse, finding);
         }
 
-        let finding = NoData::NoBaseline { needed: CALLS_MIN };
+        let finding = NoData::NoBaseline {
+            needed: REQUESTS_MIN,
+        };
         Assessment::new(Classification::NotJudged, finding)
     }
 
@@ -353,23 +358,31 @@ impl Health {
         }
 
         let minute = self.last_minute()?;
-        let is_beyond = |values| self.metrics(values).iter().any(|metric| metric.is_beyond);
+        let exceeds_threshold = |values| {
+            self.metrics(values)
+                .iter()
+                .any(|metric| metric.exceeds_threshold)
+        };
         let side = Side::BOTH.into_iter().find(|side| {
             let other = minute[side.other()];
-            is_beyond(minute[*side]) && other.failures.calls > 0.0 && !is_beyond(other)
+            exceeds_threshold(minute[*side])
+                && other.failures.requests > 0.0
+                && !exceeds_threshold(other)
         })?;
-        self.lasts_a_minute(side, is_beyond).then_some(side)
+        self.lasts_a_minute(side, exceeds_threshold).then_some(side)
     }
 
     /// Whether only the control was recently beyond the thresholds, significantly or not.
     pub(crate) fn is_canary_unaffected(&self) -> bool {
-        let is_beyond = |side: Side| {
+        let exceeds_threshold = |side: Side| {
             [MINUTE, SETTLING].into_iter().any(|count| {
                 let values = Values::sum(self.window.last(count).map(|period| period.sides[side]));
-                self.metrics(values).iter().any(|metric| metric.is_beyond)
+                self.metrics(values)
+                    .iter()
+                    .any(|metric| metric.exceeds_threshold)
             })
         };
-        is_beyond(Side::Control) && !is_beyond(Side::Canary)
+        exceeds_threshold(Side::Control) && !exceeds_threshold(Side::Canary)
     }
 
     /// Finds a service that has failed most of its calls for a minute, in a bake that has no
@@ -380,7 +393,7 @@ impl Health {
         }
 
         let failures = self.last(SETTLING).failures;
-        let fails_most = |failures: Tally| failures.total > failures.calls / 2.0;
+        let fails_most = |failures: Tally| failures.total > failures.requests / 2.0;
         let is_outage = failures.total >= FAILED_MIN as f64
             && fails_most(failures)
             && context.elapsed >= MINUTE
@@ -420,8 +433,13 @@ impl Health {
             .enumerate()
             .find(|(index, metric)| {
                 let is_clear = metric.unit() != MetricUnit::Ratio
-                    || clearly_exceeds(all.failures.total, metric.threshold() * all.failures.calls);
-                metric.is_beyond && is_clear && parts.iter().all(|part| part[*index].is_beyond)
+                    || clearly_exceeds(
+                        all.failures.total,
+                        metric.threshold() * all.failures.requests,
+                    );
+                metric.exceeds_threshold
+                    && is_clear
+                    && parts.iter().all(|part| part[*index].exceeds_threshold)
             })?;
 
         Some(Service::BeyondBaseline {
@@ -490,7 +508,7 @@ impl Health {
             let periods = self.window.last(start + QUARTER).skip(start as usize);
             Values::sum(periods.map(|period| period.sides[side]))
         });
-        let mut active = quarters.filter(|quarter| quarter.failures.calls > 0.0);
+        let mut active = quarters.filter(|quarter| quarter.failures.requests > 0.0);
         active.clone().count() >= QUARTERS_MIN && active.all(has_problem)
     }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::slice;
 use std::time::Duration;
 
-use trimtab_load::dependencies::Calls;
+use trimtab_load::dependencies::Requests;
 use trimtab_load::load::Load;
 use trimtab_load::rate::Fault;
 use trimtab_load::samples::Samples;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums, Table};
-use trimtab_proto::calls::{Outcome, Status};
 use trimtab_proto::latency::Latencies;
+use trimtab_proto::requests::{Outcome, Status};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::rollout::Canary;
@@ -35,7 +35,7 @@ pub(crate) struct Interval {
     /// The methods that only the canary has compressed so far.
     pub(crate) newly_compressed: Vec<String>,
     /// The calls that each release has reported as a caller, by the called service.
-    pub(crate) outgoing: Sides<BTreeMap<ServiceName, Calls>>,
+    pub(crate) outgoing: Sides<BTreeMap<ServiceName, Requests>>,
 }
 
 /// Who has counted the calls of an interval.
@@ -78,16 +78,19 @@ pub(crate) fn groups(canary: &Canary) -> Sides<&[GroupName]> {
 /// The faults among the calls of a row.
 pub(crate) fn faults_of(row: &Row, fault: Fault) -> Tally {
     let is_counted = row.status.outcome() != Outcome::Cancelled;
-    Tally::new(fault.includes(row.status).into(), is_counted.into()) * row.sums.calls as f64
+    Tally::new(fault.includes(row.status).into(), is_counted.into()) * row.sums.requests as f64
 }
 
 /// The calls that these groups have made, by the called service.
-fn outgoing_calls(service: &ServiceLoad, groups: &[GroupName]) -> BTreeMap<ServiceName, Calls> {
-    let mut sums = BTreeMap::<ServiceName, Calls>::new();
-    for ((group, callee), calls) in &service.outgoing {
+fn outgoing_requests(
+    service: &ServiceLoad,
+    groups: &[GroupName],
+) -> BTreeMap<ServiceName, Requests> {
+    let mut sums = BTreeMap::<ServiceName, Requests>::new();
+    for ((group, callee), requests) in &service.outgoing {
         if groups.contains(group) {
             let sum = sums.entry(callee.clone()).or_default();
-            *sum = sum.merge(*calls);
+            *sum = sum.merge(*requests);
         }
     }
     sums
@@ -97,8 +100,8 @@ impl Interval {
     pub(crate) fn new(service: &ServiceLoad, canary: &Canary) -> Self {
         Self {
             sides: groups(canary).map(|groups| Sample::new(service, groups)),
-            outgoing: groups(canary).map(|groups| outgoing_calls(service, groups)),
-            no_instance: service.groups.get(&None).map_or(0, |load| load.calls),
+            outgoing: groups(canary).map(|groups| outgoing_requests(service, groups)),
+            no_instance: service.groups.get(&None).map_or(0, |load| load.requests),
             ..Self::default()
         }
     }
@@ -142,34 +145,34 @@ impl Interval {
         scraped
     }
 
-    pub(crate) fn calls(&self) -> u64 {
-        self.sides.canary.load.calls + self.sides.control.load.calls + self.no_instance
+    pub(crate) fn requests(&self) -> u64 {
+        self.sides.canary.load.requests + self.sides.control.load.requests + self.no_instance
     }
 }
 
 impl Sample {
     /// Adds the calls that an instance has counted.
-    pub(crate) fn add_served(&mut self, instance: &InstanceId, calls: &Table) {
+    pub(crate) fn add_served(&mut self, instance: &InstanceId, requests: &Table) {
         // An exporter's label "3xx" includes 304, which is a success. The statuses cannot be told
         // apart, so all of them count as 304.
-        let mut calls = calls.clone();
-        calls.retain(|_, row| {
+        let mut requests = requests.clone();
+        requests.retain(|_, row| {
             if row.status == Status::REDIRECT {
                 row.status = Status::http(304);
             }
             true
         });
 
-        let loads = calls
+        let loads = requests
             .rows()
-            .map(|row| Load::from_status(row.status, row.sums.calls));
+            .map(|row| Load::from_status(row.status, row.sums.requests));
         let mut load = loads.fold(Load::default(), Load::merge);
-        let successes: Sums = calls.rows().filter(|row| row.is_success()).sum();
+        let successes: Sums = requests.rows().filter(|row| row.is_success()).sum();
         load.latency_total = Duration::from_micros(successes.micros);
 
         self.load = self.load.merge(load);
         self.instances.insert(instance.clone(), load);
-        self.table.merge(&calls);
+        self.table.merge(&requests);
     }
 
     /// The faults of all calls, of each set of sticky users, and of each instance if the release
@@ -201,10 +204,13 @@ impl Sample {
         // Callers do not report the methods of each instance, so it is unknown which instances had
         // the rows that were left out. Each instance loses the same fraction as the whole release.
         let kept_faults = faults.all.total / all.total.max(1.0);
-        let kept_calls = faults.all.calls / all.calls.max(1.0);
+        let kept_requests = faults.all.requests / all.requests.max(1.0);
         for (id, load) in &self.instances {
             let reported = Tally::from(fault.rate(load));
-            let kept = Tally::new(reported.total * kept_faults, reported.calls * kept_calls);
+            let kept = Tally::new(
+                reported.total * kept_faults,
+                reported.requests * kept_requests,
+            );
             faults.parts.insert(instance_part(id), kept);
         }
         faults
@@ -217,7 +223,7 @@ impl Sample {
         let scale = |count: u64| (count as f64 * factor).round() as u64;
         let latency = Duration::try_from_secs_f64(load.latency_total.as_secs_f64() * factor);
         Load {
-            calls: scale(load.calls),
+            requests: scale(load.requests),
             errors: scale(load.errors),
             client_errors: scale(load.client_errors),
             latency_total: latency.unwrap_or_default(),
@@ -226,9 +232,9 @@ impl Sample {
     }
 
     /// The calls whose instance was not named, if that is the usual case for this service.
-    pub(crate) fn unnamed_calls(&self) -> f64 {
-        let named: u64 = self.instances.values().map(|load| load.calls).sum();
-        let unnamed = self.load.calls.saturating_sub(named);
+    pub(crate) fn unnamed_requests(&self) -> f64 {
+        let named: u64 = self.instances.values().map(|load| load.requests).sum();
+        let unnamed = self.load.requests.saturating_sub(named);
         if unnamed > self.load.successes() / 2 {
             unnamed as f64
         } else {

@@ -29,9 +29,9 @@ use crate::wording::summary;
 /// How long a rollout can step back after it has shipped.
 const STEP_BACK_SECONDS: u32 = 3_600;
 
-/// A step that waits for more calls is not held until its service has had `COLLECTED_CALLS` calls,
+/// A step that waits for more calls is not held until its service has had `COLLECTED_REQUESTS` calls,
 /// or the step has lasted `COLLECTING_BAKES` times as long as the bake.
-const COLLECTED_CALLS: u64 = 4_000;
+const COLLECTED_REQUESTS: u64 = 4_000;
 const COLLECTING_BAKES: u32 = 12;
 
 /// The leader's analysis of one rollout. It only proposes moves: it follows the steps that the
@@ -307,7 +307,7 @@ impl Judge {
 
         // Only the time after the planned end of the step counts as waiting, and so leads to a
         // hold.
-        let is_collecting = reason.cause == Cause::Analysis && self.is_collecting_calls(rollout);
+        let is_collecting = reason.cause == Cause::Analysis && self.is_collecting_requests(rollout);
         let is_late = self.is_late(rollout) && !is_collecting;
         if waits && is_late && rollout.state != State::Paused {
             self.state.waited_intervals += 1;
@@ -344,13 +344,13 @@ impl Judge {
             }
             Action::Return => {
                 if let Some(control) = worse_control {
-                    state.is_way_back_broken = true;
+                    state.is_rollback_unsafe = true;
                     state.step_back_reason = control.render(rollout).message;
                 }
                 (Move::Return, reason)
             }
             Action::Advance => self.pass(rollout),
-            _ if !state.has_warned && (worse_control.is_some() || state.is_way_back_broken) => {
+            _ if !state.has_warned && (worse_control.is_some() || state.is_rollback_unsafe) => {
                 state.has_warned = true;
                 let earlier = || {
                     Reason::new(
@@ -435,10 +435,10 @@ impl Judge {
 
         // A query can be worse although no caller reports calls. If the plan holds the rollout
         // without data, such intervals do not count towards a rollback.
-        let lacks_calls = is_silent && rollout.plan.if_no_data == IfNoData::Hold;
+        let lacks_requests = is_silent && rollout.plan.if_no_data == IfNoData::Hold;
         let state = &mut self.state;
         if is_worse {
-            state.worse_intervals += u32::from(!lacks_calls);
+            state.worse_intervals += u32::from(!lacks_requests);
         } else if !is_inconclusive {
             state.worse_intervals = 0;
         }
@@ -548,11 +548,11 @@ impl Judge {
 
     /// Whether a quiet service gets its usual calls, and has had too few of them for a verdict. A
     /// hold would only ask a person to wait too.
-    fn is_collecting_calls(&self, rollout: &Rollout) -> bool {
+    fn is_collecting_requests(&self, rollout: &Rollout) -> bool {
         let limit = COLLECTING_BAKES * step::intervals_of(&rollout.plan, rollout.plan.bake_seconds);
         let is_collecting = |service: &Analysis| {
-            let calls = service.verdict.canary_calls + service.verdict.control_calls;
-            calls < COLLECTED_CALLS && !service.clock().lacks_calls()
+            let requests = service.verdict.canary_requests + service.verdict.control_requests;
+            requests < COLLECTED_REQUESTS && !service.clock().lacks_requests()
         };
 
         self.state.elapsed_intervals < limit && self.services.iter().any(is_collecting)

@@ -29,10 +29,10 @@ use crate::sides::{Side, Sides};
 use crate::step::{MINUTE, Step};
 
 /// Callers see failures that servers cannot see, so their reports are preferred. The reports are
-/// used if they have `REPORTED_PART_MIN` of the served calls, or `REPORTED_CALLS_MIN` calls in each
+/// used if they have `REPORTED_PART_MIN` of the served calls, or `REPORTED_REQUESTS_MIN` calls in each
 /// interval. That many calls are enough for the proof of a default bake.
 const REPORTED_PART_MIN: f64 = 0.25;
-const REPORTED_CALLS_MIN: f64 = 10.0;
+const REPORTED_REQUESTS_MIN: f64 = 10.0;
 
 /// Instances that have left keep their metrics, up to this number of instances in all.
 const REMEMBERED_MAX: usize = 4 * INSTANCES_MAX;
@@ -208,11 +208,11 @@ impl Metrics {
         for (id, known) in &mut self.instances {
             let release_traffic = &mut traffic[known.side];
             let ready = self.ready[known.side].max(1) as f64;
-            let (calls, covered) = known.end_interval(release_traffic.reported / ready);
-            release_traffic.served.merge(&calls);
+            let (requests, covered) = known.end_interval(release_traffic.reported / ready);
+            release_traffic.served.merge(&requests);
             release_traffic.seconds += covered;
             served[known.side].coverage += covered / seconds / ready;
-            served[known.side].add_served(id, &calls);
+            served[known.side].add_served(id, &requests);
         }
         self.last_minute.push(traffic);
         self.use_served_if_unreported(interval, served);
@@ -229,24 +229,24 @@ impl Metrics {
                 .any(|known| known.side == side && is_usable(known))
         };
         if !any_instance(Side::Canary, Scraped::has_answered)
-            || !any_instance(Side::Control, Scraped::counts_calls)
+            || !any_instance(Side::Control, Scraped::counts_requests)
         {
             return;
         }
 
         let minute = self.traffic(0);
-        let mut served_calls = 0.0;
+        let mut served_requests = 0.0;
         for side in Side::BOTH {
             let traffic = &minute[side];
             if probes::may_be_most(&traffic.served, traffic.seconds) {
                 served[side] = Sample::default();
             } else {
-                served_calls += traffic.served.calls() as f64 * self.scale(side);
+                served_requests += traffic.served.requests() as f64 * self.scale(side);
             }
         }
 
-        let enough = (REPORTED_PART_MIN * served_calls)
-            .min(REPORTED_CALLS_MIN * self.last_minute.iter().len() as f64);
+        let enough = (REPORTED_PART_MIN * served_requests)
+            .min(REPORTED_REQUESTS_MIN * self.last_minute.iter().len() as f64);
         let lacks =
             |count: fn(&Traffic) -> f64| count(&minute.canary) + count(&minute.control) < enough;
         if lacks(|traffic| traffic.reported) {
@@ -311,9 +311,9 @@ impl Traffic {
             traffic.with_methods += load
                 .tables
                 .get(&group)
-                .map_or(0.0, |table| table.calls() as f64)
-                + by_name.latencies.calls() as f64;
-            traffic.reported += (total.calls + total.fallback_calls + total.cancelled) as f64;
+                .map_or(0.0, |table| table.requests() as f64)
+                + by_name.latencies.requests() as f64;
+            traffic.reported += (total.requests + total.fallback_requests + total.cancelled) as f64;
         }
         traffic
     }

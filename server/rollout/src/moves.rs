@@ -313,7 +313,7 @@ fn evidence_is_missing(situation: &Situation<'_>) -> Option<Decided> {
         return Some((Action::Wait(WAIT_MAX), unsettled));
     }
     if situation.is_late
-        && let Some(too_few) = situation.find(Classification::TooFewCalls)
+        && let Some(too_few) = situation.find(Classification::TooFewRequests)
     {
         return Some((wait, too_few));
     }
@@ -387,7 +387,7 @@ fn restrict(situation: &Situation<'_>, (action, reason): Decided) -> Decided {
     if let Some(control) = situation.worse_control() {
         return refuse(in_place, reason, control.clauses);
     }
-    if past.is_way_back_broken && (action == Action::StepBack || needs_trial) {
+    if past.is_rollback_unsafe && (action == Action::StepBack || needs_trial) {
         return refuse(in_place, reason, vec![Clause::ControlWasWorse]);
     }
     if plan.report_only {
@@ -456,7 +456,7 @@ impl Situation<'_> {
         let rollout = self.rollout;
         // After a rollout has shipped, no pipeline is waiting for it.
         let is_awaited = rollout.state != State::Paused && !rollout.has_shipped;
-        let is_control_fit = self.has_full_controls && !self.past.is_way_back_broken;
+        let is_control_fit = self.has_full_controls && !self.past.is_rollback_unsafe;
         rollout.plan.if_held == IfHeld::RollBack && is_awaited && is_control_fit
     }
 

@@ -1,12 +1,12 @@
 //! The table of signals. A new signal is a row here, and a source of its data in `signals/`.
 
-mod calls;
 mod count;
 pub(crate) mod counts;
 mod latency;
 mod means;
 pub(crate) mod options;
 mod queries;
+mod requests;
 mod resources;
 mod responses;
 mod restarts;
@@ -31,14 +31,14 @@ use crate::settings::Settings;
 #[rustfmt::skip]
 pub(crate) const SIGNALS: &[Signal] = &[
     Signal {
-        name: FAILURES,
+        name: ERROR_RATE,
         compares: "failed calls, in all and for each method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
         exception: "at least +1% for one method",
         source: Source::Counts(Fault::Failure, Weights { all: 0.5, methods: 0.1 }),
     },
     Signal {
-        name: SUCCESSES,
+        name: SUCCESS_RATE,
         compares: "calls without a success, in all and for each method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
         exception: "at least +1% for one method",
@@ -67,14 +67,14 @@ pub(crate) const SIGNALS: &[Signal] = &[
         source: Source::Latency,
     },
     Signal {
-        name: OPEN_CALLS,
+        name: IN_FLIGHT,
         compares: "calls that have not ended, for the same number of calls",
         threshold: Some((Threshold::new(3.0, 20.0), MetricUnit::Count)),
         exception: "",
-        source: Source::Means(transfers::open_calls, Decides::Always),
+        source: Source::Means(transfers::in_flight, Decides::Always),
     },
     Signal {
-        name: SIZE,
+        name: RESPONSE_SIZE,
         compares: "by how much the mean size of each method's responses has fallen",
         threshold: Some((Threshold::new(10.0, 0.0), MetricUnit::Bytes)),
         exception: "",
@@ -88,14 +88,14 @@ pub(crate) const SIGNALS: &[Signal] = &[
         source: Source::Means(resources::cpu, Decides::AtEndOfBake),
     },
     Signal {
-        name: "outgoing-calls",
+        name: "outbound-requests",
         compares: "calls to other services for each call, and their failures",
         threshold: Some((Threshold::new(1.5, 1.0), MetricUnit::Count)),
         exception: "+1% for their failures; at the end of the bake",
-        source: Source::Means(resources::outgoing_calls, Decides::AtEndOfBake),
+        source: Source::Means(resources::outgoing_requests, Decides::AtEndOfBake),
     },
     Signal {
-        name: "growth",
+        name: "resource-growth",
         compares: "open files, threads and memory while they rise, by --metrics",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
         exception: "a third more for memory; at the end of the bake",
@@ -116,11 +116,11 @@ pub(crate) const SIGNALS: &[Signal] = &[
         source: Source::Queries,
     },
     Signal {
-        name: CALLS,
+        name: TRAFFIC,
         compares: "the calls that the canary serves with its share",
         threshold: None,
         exception: "80% of its share",
-        source: Source::Calls,
+        source: Source::Requests,
     },
     Signal {
         name: SERVICE,
@@ -131,15 +131,15 @@ pub(crate) const SIGNALS: &[Signal] = &[
     },
 ];
 
-pub(crate) const FAILURES: &str = "failures";
-pub(crate) const SUCCESSES: &str = "successes";
+pub(crate) const ERROR_RATE: &str = "error-rate";
+pub(crate) const SUCCESS_RATE: &str = "success-rate";
 pub(crate) const RESPONSES: &str = "responses";
 pub(crate) const RESTARTS: &str = "restarts";
 pub(crate) const LATENCY: &str = "latency";
-pub(crate) const OPEN_CALLS: &str = "open-calls";
-pub(crate) const CALLS: &str = "calls";
+pub(crate) const IN_FLIGHT: &str = "in-flight";
+pub(crate) const TRAFFIC: &str = "traffic";
 pub(crate) const SERVICE: &str = "service";
-const SIZE: &str = "size";
+const RESPONSE_SIZE: &str = "response-size";
 const COUNTERS: &str = "counters";
 const QUERIES: &str = "queries";
 
@@ -172,7 +172,7 @@ pub(crate) enum Source {
     Latency,
     Means(Observe, Decides),
     Queries,
-    Calls,
+    Requests,
     /// The analysis compares the service with its baseline anyway, for the table of moves.
     Baseline,
 }
@@ -212,7 +212,7 @@ impl Signal {
             Source::Means(observe, decides) => {
                 Box::new(Means::new(self.name, (observe, decides), settings))
             }
-            Source::Calls => Box::new(calls::Calls::new(state)),
+            Source::Requests => Box::new(requests::Requests::new(state)),
             Source::Baseline => return None,
         };
         Some(comparison)
@@ -224,16 +224,16 @@ impl Signal {
             Source::Restarts(_) | Source::Baseline => true,
             // A bake ends with a verdict, and must not pass without calls. A shipped release is
             // only watched, so it needs none.
-            Source::Calls => plan.is_bake,
+            Source::Requests => plan.is_bake,
             _ => false,
         }
     }
 
     /// Whether this signal judges the calls that the instances have counted, instead of the calls
     /// that callers have reported.
-    pub(crate) fn uses_served_calls(&self, origin: Origin) -> bool {
+    pub(crate) fn uses_served_requests(&self, origin: Origin) -> bool {
         match self.source {
-            Source::Counts(..) | Source::Calls | Source::Baseline => origin == Origin::Instances,
+            Source::Counts(..) | Source::Requests | Source::Baseline => origin == Origin::Instances,
             Source::Latency => origin != Origin::Callers,
             Source::Responses(_) | Source::Restarts(_) | Source::Means(..) | Source::Queries => {
                 false

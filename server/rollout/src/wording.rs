@@ -128,7 +128,7 @@ impl<'a> Wording<'a> {
                 "with {canary} at {}%, {:.0} of the last {:.0} calls to {service} failed",
                 rejection::percent(*share),
                 failures.total,
-                failures.calls,
+                failures.requests,
             ),
             Service::Overruled => {
                 "an operator has promoted the rollout, so it steps back no more".into()

@@ -1,6 +1,5 @@
 //! Serves xDS to gRPC's own clients and to Envoy, from the same views as all other callers.
 
-pub mod call_stats;
 mod codec;
 pub mod edge_config;
 mod error;
@@ -11,6 +10,7 @@ pub mod names;
 mod node_info;
 pub mod program;
 mod report;
+pub mod request_stats;
 pub mod resources;
 pub mod routing;
 pub mod server;

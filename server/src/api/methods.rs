@@ -90,7 +90,7 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Rollouts/InspectQueries", Deploy, Follow, "trimtab check"),
     grpc("/trimtab.v1.Rollouts/StartRollout", Deploy, Change, "trimtab rollout start")
         .post("/api/v1/services/{service}/rollout", rollouts::start),
-    grpc("/trimtab.v1.Rollouts/SteerRollout", Deploy, Change,
+    grpc("/trimtab.v1.Rollouts/UpdateRollout", Deploy, Change,
         "trimtab rollout pause, resume, promote or abort")
         .post("/api/v1/services/{service}/rollout/pause", rollouts::pause)
         .post("/api/v1/services/{service}/rollout/resume", rollouts::resume)
@@ -106,7 +106,7 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
         .get("/api/v1/cluster", reads::cluster),
     grpc("/trimtab.v1.Cluster/GetReplicaId", Identify, Lookup, READS),
     grpc("/trimtab.v1.Cluster/ListRevoked", Read, Lookup, READS),
-    grpc("/trimtab.v1.Cluster/ListClients", Operate, LongRead, "trimtab auth callers"),
+    grpc("/trimtab.v1.Cluster/ListClients", Operate, LongRead, "trimtab auth clients"),
     grpc("/trimtab.v1.Cluster/SaveSnapshot", Backup, LongRead, "trimtab snapshot save"),
     grpc("/trimtab.v1.Cluster/Revoke", Operate, Change, "trimtab auth revoke or restore"),
     grpc("/trimtab.v1.Cluster/TestWebhook", Operate, LongRead, "trimtab cluster test-webhook"),

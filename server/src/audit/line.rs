@@ -24,7 +24,7 @@ pub(super) struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
     /// The kind of a change of a service as in `trimtab history`, what happened to an instance,
-    /// `cluster`, `requested` or `refused`.
+    /// `cluster`, `requested` or `denied`.
     kind: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     service: String,
@@ -108,7 +108,7 @@ impl Line {
     pub(super) fn change(change: &ClusterChange, cluster: u64) -> Line {
         Line {
             kind: "cluster".to_owned(),
-            change: change.what.clone(),
+            change: change.description.clone(),
             ..Line::applied(
                 cluster,
                 change.revision.0,
@@ -157,7 +157,7 @@ impl Line {
 
     pub(super) fn request(request: &ClientRequest, count: u64) -> Line {
         let kind = if request.is_refused {
-            "refused"
+            "denied"
         } else {
             "requested"
         };

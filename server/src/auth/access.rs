@@ -40,9 +40,9 @@ pub enum Subject {
     /// TLS without a certificate otherwise. Only the HTTP port accepts it, for probes.
     Unauthenticated,
     /// The connection has no TLS, and the settings of the replica allow that.
-    PlainText,
-    /// No TLS, by `--eureka-plain-text`. That port limits it to the services of the flag.
-    EurekaPlainText,
+    Plaintext,
+    /// No TLS, by `--eureka-plaintext`. That port limits it to the services of the flag.
+    EurekaPlaintext,
 }
 
 /// The command that makes a certificate for a role.
@@ -61,7 +61,7 @@ pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
     let reads = matches!(access, Access::Identify | Access::Read | Access::Report);
     match subject {
         _ if access == Access::Probe => true,
-        Subject::PlainText | Subject::Role(Role::Replica(_)) => true,
+        Subject::Plaintext | Subject::Role(Role::Replica(_)) => true,
         Subject::Role(Role::Operator(_) | Role::Source(_) | Role::Deployer(_)) if is_expired => {
             reads
         }
@@ -72,7 +72,7 @@ pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
         Subject::Role(Role::Backup(_)) if is_expired => access == Access::Identify,
         Subject::Role(Role::Backup(_)) => matches!(access, Access::Identify | Access::Backup),
         Subject::Role(Role::Reader(_)) => reads,
-        Subject::EurekaPlainText => matches!(access, Access::Read | Access::Register),
+        Subject::EurekaPlaintext => matches!(access, Access::Read | Access::Register),
         Subject::Anonymous => matches!(access, Access::Identify | Access::Read),
         Subject::Role(Role::Proxy(_)) | Subject::Stranger | Subject::Unauthenticated => false,
     }

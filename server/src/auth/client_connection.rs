@@ -54,8 +54,8 @@ pub struct ClientConnection {
     user_roles: Option<Box<RoleMapping>>,
     /// Whether this is a user behind a proxy, for one request.
     pub(crate) is_user: bool,
-    /// The source of the client, if that source is one of `--deploying-sources`.
-    pub(crate) deploying_source: Option<SourceName>,
+    /// The source of the client, if that source is one of `--deployer-sources`.
+    pub(crate) deployer_source: Option<SourceName>,
     /// When the connection was accepted. All times here are in seconds since 1970.
     accepted_at: u64,
     /// When the client must leave the connection. `u64::MAX`: no limit.
@@ -78,14 +78,14 @@ pub struct ClientConnection {
 
 impl ClientConnection {
     /// A connection without TLS. Its client may do everything.
-    pub fn plain_text(address: SocketAddr) -> ClientConnection {
+    pub fn plaintext(address: SocketAddr) -> ClientConnection {
         ClientConnection {
             address,
             certificate: None,
             chain: None,
             ca: None,
-            subject: Subject::PlainText,
-            deploying_source: None,
+            subject: Subject::Plaintext,
+            deployer_source: None,
             user_roles: None,
             is_user: false,
             accepted_at: credentials::now(),
@@ -99,11 +99,11 @@ impl ClientConnection {
         }
     }
 
-    pub(crate) fn eureka_plain_text(address: SocketAddr, audit: Audit) -> ClientConnection {
+    pub(crate) fn eureka_plaintext(address: SocketAddr, audit: Audit) -> ClientConnection {
         ClientConnection {
-            subject: Subject::EurekaPlainText,
+            subject: Subject::EurekaPlaintext,
             audit,
-            ..ClientConnection::plain_text(address)
+            ..ClientConnection::plaintext(address)
         }
     }
 
@@ -132,7 +132,7 @@ impl ClientConnection {
         ClientConnection {
             user_roles: matches!(subject, Subject::Role(Role::Proxy(_)))
                 .then(|| Box::new(tls.roles.clone())),
-            deploying_source: tls.deploying_sources.iter().find(is_client_source).cloned(),
+            deployer_source: tls.deployer_sources.iter().find(is_client_source).cloned(),
             certificate,
             ca: chain
                 .as_ref()
@@ -141,7 +141,7 @@ impl ClientConnection {
             subject,
             ends_at: AtomicU64::new(ends_at.unwrap_or(u64::MAX)),
             audit,
-            ..ClientConnection::plain_text(address)
+            ..ClientConnection::plaintext(address)
         }
     }
 
@@ -212,11 +212,11 @@ impl ClientConnection {
 
     /// The source of the calls that this client reports. With TLS, only the certificate of the
     /// named service proves it.
-    pub fn source_of_calls(&self, named: &str) -> Source {
+    pub fn source_of_requests(&self, named: &str) -> Source {
         let release = self.part_of(named);
         let is_verified = release.as_ref().is_some_and(|release| match &self.subject {
             Subject::Role(Role::Service(certified)) => **certified == *release.service.as_str(),
-            subject => *subject == Subject::PlainText,
+            subject => *subject == Subject::Plaintext,
         });
         Source {
             release,
@@ -228,7 +228,7 @@ impl ClientConnection {
     pub fn is_gateway(&self) -> bool {
         match &self.subject {
             Subject::Role(Role::Reader(Some(name))) => name.starts_with("gateway."),
-            subject => *subject == Subject::PlainText,
+            subject => *subject == Subject::Plaintext,
         }
     }
 
@@ -248,7 +248,7 @@ impl ClientConnection {
     /// Whether the client is known not to be privileged. A client without TLS is no tenant, because
     /// it may be an operator or a replica.
     pub fn is_tenant(&self) -> bool {
-        !self.is_privileged() && self.subject != Subject::PlainText
+        !self.is_privileged() && self.subject != Subject::Plaintext
     }
 
     /// Whether the client has proven that it is a replica.
@@ -329,7 +329,7 @@ impl ClientConnection {
         });
 
         let is_expired = self.is_expired();
-        let is_granted = access == Access::Deploy && self.deploying_source.is_some();
+        let is_granted = access == Access::Deploy && self.deployer_source.is_some();
         if allows(&self.subject, access, is_expired) || (is_granted && !is_expired) {
             if matches!(access, Access::Deploy | Access::Backup | Access::Operate) {
                 let is_refused = false;
@@ -349,7 +349,7 @@ impl ClientConnection {
     }
 
     /// The end of the message of a refusal by [`Self::require`]. `is_granted` says that the client
-    /// has the access as one of `--deploying-sources`.
+    /// has the access as one of `--deployer-sources`.
     fn why_refused(&self, access: Access, is_expired: bool, is_granted: bool) -> String {
         let name = self.name();
         let needed = access.needed_role();
@@ -368,7 +368,7 @@ impl ClientConnection {
                 issue_command(role)
             ),
             Subject::Role(Role::Source(source)) if access == Access::Deploy => format!(
-                "is refused: {name} has the role source/{source}, and this needs {needed}. For Argo Rollouts, start the replicas with --deploying-sources {source}"
+                "is refused: {name} has the role source/{source}, and this needs {needed}. For Argo Rollouts, start the replicas with --deployer-sources {source}"
             ),
             Subject::Role(role) => format!(
                 "is refused: {name} has the role {role}, and this needs {needed}. {}",
@@ -575,7 +575,7 @@ mod tests {
 
     #[test]
     fn name_without_certificate_is_not_that_of_an_identity() {
-        let mut client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        let mut client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
         assert_eq!(client.own_id("shop-7"), "shop-7");
         client.subject = Subject::Anonymous;
         let name = client.own_id("shop-7 of spiffe://trimtab/service/shop");

@@ -96,7 +96,7 @@ impl OpenConnections {
         // The list shows which clients must still move to TLS. Replicas are left out, because they
         // move when they restart.
         let is_listed = uses.iter().any(|purpose| purpose != REPLICA);
-        if client.subject != Subject::PlainText || !is_listed {
+        if client.subject != Subject::Plaintext || !is_listed {
             return;
         }
 

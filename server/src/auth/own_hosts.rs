@@ -42,7 +42,7 @@ impl OwnHosts {
     pub(crate) async fn for_client(client: &ClientConnection, addresses: &[&Address]) -> OwnHosts {
         match client.subject {
             Subject::Role(Role::Service(_)) => {}
-            Subject::EurekaPlainText => return OwnHosts::None,
+            Subject::EurekaPlaintext => return OwnHosts::None,
             _ => return OwnHosts::All,
         }
 

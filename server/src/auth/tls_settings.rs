@@ -19,12 +19,12 @@ pub struct TlsSettings {
     /// Identities that are refused, whatever the registry says.
     pub revoked: HashSet<Identity>,
     /// The sources that may ship releases of their own services.
-    pub deploying_sources: Vec<SourceName>,
+    pub deployer_sources: Vec<SourceName>,
     /// How long an expired certificate is still accepted for some requests.
     pub max_grace: Duration,
     /// Whether connections without TLS are accepted, with all rights. Only while a cluster moves to
     /// TLS.
-    pub allow_plain_text: bool,
+    pub allow_plaintext: bool,
     /// Whether clients without a certificate may read over xDS and HTTP.
     pub allow_anonymous: bool,
 }
@@ -58,7 +58,7 @@ impl Dialer {
         endpoint.connect_with_connector_lazy(Connector::new(
             credentials,
             expected,
-            tls.allow_plain_text,
+            tls.allow_plaintext,
         ))
     }
 }

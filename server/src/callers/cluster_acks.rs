@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::{AcksResponse, CallerAck, CallsInFlight};
+use trimtab_proto::internal::v1::{AcksResponse, CallerAck, RequestsInFlight};
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::callers::connected::acked_revisions::CallerCount;
-use crate::callers::connected::in_flight::LONG_CALLS_ID;
+use crate::callers::connected::in_flight::LONG_REQUESTS_ID;
 use crate::callers::connected::process_key;
 use crate::callers::counts::CallerCounts;
 use crate::callers::kind;
@@ -24,7 +24,7 @@ pub struct ClusterAcks {
     /// twice.
     counts: BTreeMap<String, CallerCount>,
     /// The calls in flight by service, group and the id of the caller.
-    in_flight: BTreeMap<String, BTreeMap<(String, String), CallsInFlight>>,
+    in_flight: BTreeMap<String, BTreeMap<(String, String), RequestsInFlight>>,
     pub(super) connected: CallerCounts,
     losses: BTreeMap<LossKey, Loss>,
     answered: BTreeSet<u64>,
@@ -125,15 +125,15 @@ impl ClusterAcks {
     }
 
     /// If two replicas report a caller, the higher number counts.
-    pub fn add_in_flight(&mut self, in_flight: CallsInFlight) {
+    pub fn add_in_flight(&mut self, in_flight: RequestsInFlight) {
         let callers = self.in_flight.entry(in_flight.service.clone()).or_default();
         let key = (in_flight.group.clone(), in_flight.caller_id.clone());
         match callers.get_mut(&key) {
             // An entry without an id stands for many callers, so such entries are added up.
             Some(others) if in_flight.caller_id.is_empty() => {
-                others.calls = others.calls.saturating_add(in_flight.calls);
+                others.requests = others.requests.saturating_add(in_flight.requests);
             }
-            Some(known) if known.calls >= in_flight.calls => {}
+            Some(known) if known.requests >= in_flight.requests => {}
             _ => {
                 callers.insert(key, in_flight);
             }
@@ -164,10 +164,10 @@ impl ClusterAcks {
         // it is the only entry. Otherwise the same calls would count twice.
         let is_alone = callers.clone().count() == 1;
         let mut callers: Vec<(&str, u64)> = callers
-            .filter(|caller| is_alone || caller.caller_id != LONG_CALLS_ID)
-            .map(|caller| (caller.name.as_str(), caller.calls))
+            .filter(|caller| is_alone || caller.caller_id != LONG_REQUESTS_ID)
+            .map(|caller| (caller.name.as_str(), caller.requests))
             .collect();
-        callers.sort_by_key(|(_, calls)| Reverse(*calls));
+        callers.sort_by_key(|(_, requests)| Reverse(*requests));
         callers
     }
 

@@ -13,7 +13,7 @@ use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::{GroupName, PartOf, ServiceName};
 use trimtab_tls::Identity;
 
-use self::in_flight::CallsByGroup;
+use self::in_flight::RequestsByGroup;
 use self::polling::PollingCallers;
 use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
 use crate::callers::counts::CallerCounts;
@@ -93,7 +93,7 @@ struct Table {
     /// The callers with calls in flight to each service.
     calling: BTreeSet<(ServiceName, ConnectionId)>,
     /// The long calls to each group that an Envoy has exported last, and when.
-    long_calls: BTreeMap<ServiceName, BTreeMap<GroupName, (u64, Duration)>>,
+    long_requests: BTreeMap<ServiceName, BTreeMap<GroupName, (u64, Duration)>>,
     /// The callers that have ever rejected an update. This set is small, so `count_of` searches it
     /// instead of all callers.
     have_rejected: BTreeSet<ConnectionId>,
@@ -192,7 +192,7 @@ struct Caller {
     confirmed: HashMap<ServiceName, u64>,
     /// The reason for each service whose last update the caller has refused.
     refusals: HashMap<ServiceName, String>,
-    in_flight: CallsByGroup,
+    in_flight: RequestsByGroup,
 }
 
 impl Caller {
@@ -206,7 +206,7 @@ impl Caller {
             kind,
             confirmed: HashMap::new(),
             refusals: HashMap::new(),
-            in_flight: CallsByGroup::new(),
+            in_flight: RequestsByGroup::new(),
         }
     }
 
@@ -236,7 +236,7 @@ impl Caller {
                 .as_ref()
                 .map(PartOf::to_string)
                 .unwrap_or_default(),
-            refusal: self.refusals.get(service).cloned().unwrap_or_default(),
+            nack_message: self.refusals.get(service).cloned().unwrap_or_default(),
             ..self.unnamed_ack(service, revision)
         }
     }

@@ -12,7 +12,7 @@ use trimtab_registry::name::ServiceName;
 pub enum Origin {
     /// The caller looks for another replica at once, as the client crate does.
     #[default]
-    AtOnce,
+    Immediately,
     /// The caller waits longer after each attempt. The text has its node id, its program and its
     /// host. Several processes can have the same text.
     WithBackoff(Arc<str>),
@@ -81,7 +81,7 @@ impl CallerCounts {
 
         let message = |(origin, services): (&Origin, _)| {
             let (reconnects, name, within_seconds) = match origin {
-                Origin::AtOnce => (Reconnects::AtOnce, "", 0),
+                Origin::Immediately => (Reconnects::Immediately, "", 0),
                 Origin::WithBackoff(name) => (Reconnects::WithBackoff, &**name, 0),
                 Origin::AtNextPoll {
                     kind,
@@ -103,7 +103,7 @@ impl CallerCounts {
         let mut counts = CallerCounts::default();
         for message in messages {
             let origin = match message.reconnects() {
-                Reconnects::AtOnce => Origin::AtOnce,
+                Reconnects::Immediately => Origin::Immediately,
                 Reconnects::WithBackoff | Reconnects::Unspecified => {
                     Origin::WithBackoff(message.name.into())
                 }

@@ -28,7 +28,7 @@ impl CallerKind {
             name: String::new(),
             protocol: "trimtab",
             profile: None,
-            origin: Origin::AtOnce,
+            origin: Origin::Immediately,
         }
     }
 

@@ -97,7 +97,7 @@ impl Loss {
     /// The remaining time in which callers of this origin may be lost.
     fn time_left(&self, origin: &Origin) -> Duration {
         match origin {
-            Origin::AtOnce => self.uncounted_for(),
+            Origin::Immediately => self.uncounted_for(),
             Origin::WithBackoff(_) => self.counted_for(),
             Origin::AtNextPoll { within_seconds, .. } => match self.cause {
                 Cause::Hung | Cause::Stopped | Cause::Unspecified => {
@@ -177,7 +177,7 @@ fn describe_callers(callers: &CallerCounts) -> Option<String> {
     }
 
     let name = |(origin, count): (&&Origin, &u64)| match origin {
-        Origin::AtOnce => format!("{count} × client crate"),
+        Origin::Immediately => format!("{count} × client crate"),
         Origin::WithBackoff(name) => format!("{count} × {}", quoted(name)),
         Origin::AtNextPoll { kind, .. } => format!("{count} × {kind}"),
     };

@@ -205,7 +205,7 @@ async fn change(
     identity: &Identity,
 ) -> Result<bool, Status> {
     let record = Record {
-        what: change.to_string(),
+        description: change.to_string(),
         actor: Actor::parse(actor).map_err(from_invalid)?.to_string(),
         reason: Reason::parse(reason).map_err(from_invalid)?.to_string(),
         at_ms: wall_clock::now_ms(),

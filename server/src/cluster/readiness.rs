@@ -13,7 +13,7 @@ use crate::errors::from_rejection;
 
 impl Cluster {
     /// How long the registry still counts as new. `None` if it does not, or was restored.
-    pub(crate) fn new_for(&self) -> Option<Duration> {
+    pub(crate) fn warmup_remaining(&self) -> Option<Duration> {
         let left = self.new_until?.saturating_duration_since(Instant::now());
         (!left.is_zero()).then_some(left)
     }
@@ -43,7 +43,7 @@ impl Cluster {
         // The request is recorded as a sign that this registry was created by mistake beside
         // another one. Two cases are no such sign: instances of a lost registry send its id until
         // they have moved to this one, and a cluster with several members was created on purpose.
-        let is_lost = self.new_for().is_some() || wanted == self.restored_from();
+        let is_lost = self.warmup_remaining().is_some() || wanted == self.restored_from();
         if !is_lost && self.peers.ids().is_empty() {
             self.other_clusters
                 .instance_sent(wanted, client.name_and_address());

@@ -39,11 +39,11 @@ pub struct ServeArgs {
     /// *
     #[arg(
         long,
-        env = "TRIMTAB_EUREKA_PLAIN_TEXT",
+        env = "TRIMTAB_EUREKA_PLAINTEXT",
         value_name = "SERVICE,...",
         value_delimiter = ','
     )]
-    pub eureka_plain_text: Option<Vec<ServicePattern>>,
+    pub eureka_plaintext: Option<Vec<ServicePattern>>,
 
     /// List these services over --eureka, although their instances register in other ways
     #[arg(
@@ -121,8 +121,8 @@ pub struct ServeArgs {
     #[arg(long, env = "TRIMTAB_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Take a snapshot and shorten the log after this many entries [default: 10000]
-    #[arg(long, env = "TRIMTAB_SNAPSHOT_EVERY", value_name = "ENTRIES")]
-    pub snapshot_every: Option<u64>,
+    #[arg(long, env = "TRIMTAB_SNAPSHOT_COUNT", value_name = "ENTRIES")]
+    pub snapshot_count: Option<u64>,
     /// How long the leader may be silent before the other replicas replace it, from 500ms to 10s.
     /// Raise it on all replicas if their machines or disks often stall [default: 500ms]
     #[arg(long, env = "TRIMTAB_ELECTION_TIMEOUT", value_name = "DURATION")]
@@ -137,8 +137,8 @@ pub struct ServeArgs {
     pub mass_expiry_hold: Option<String>,
     /// Delay removals when more than this percentage of a service's instances stop their
     /// keepalives. Also applies to those in one zone, or connected to one replica [default: 50]
-    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_SHARE", value_name = "PERCENT")]
-    pub mass_expiry_share: Option<u32>,
+    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_PERCENT", value_name = "PERCENT")]
+    pub mass_expiry_percent: Option<u32>,
     /// Never delay the removal of fewer instances than this [default: 3]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_MIN", value_name = "INSTANCES")]
     pub mass_expiry_min: Option<u32>,
@@ -158,8 +158,8 @@ pub struct ServeArgs {
     pub role_mapping: Option<Vec<String>>,
     /// How long clients with an expired certificate may still read and keep instances registered;
     /// 0s: not at all [default: as long as the certificate was valid, at most 72h]
-    #[arg(long, env = "TRIMTAB_EXPIRED_GRACE", value_name = "DURATION")]
-    pub expired_grace: Option<String>,
+    #[arg(long, env = "TRIMTAB_EXPIRED_CERT_GRACE", value_name = "DURATION")]
+    pub expired_cert_grace: Option<String>,
     /// Refuse this identity, such as operator/eve, in addition to those of `trimtab auth revoke`.
     /// For the start after a loss of data. Repeat it for each identity
     #[arg(
@@ -173,15 +173,15 @@ pub struct ServeArgs {
     /// whose instances are all theirs
     #[arg(
         long,
-        env = "TRIMTAB_DEPLOYING_SOURCES",
+        env = "TRIMTAB_DEPLOYER_SOURCES",
         value_name = "NAME,...",
         value_delimiter = ','
     )]
-    pub deploying_sources: Option<Vec<String>>,
+    pub deployer_sources: Option<Vec<String>>,
     /// Write a JSON line to this file for each change, and for requests that a role may not send
     /// [default: off]
-    #[arg(long, env = "TRIMTAB_AUDIT", value_name = "FILE")]
-    pub audit: Option<PathBuf>,
+    #[arg(long, env = "TRIMTAB_AUDIT_LOG", value_name = "FILE")]
+    pub audit_log: Option<PathBuf>,
     /// Send the changes of rollouts and of critical alarms to the URL in this file. Set it on all
     /// replicas [default: off]
     #[arg(long, env = "TRIMTAB_WEBHOOK_URL_FILE", value_name = "FILE")]
@@ -207,8 +207,8 @@ pub struct ServeArgs {
     pub allow_anonymous: bool,
     /// Also accept connections without TLS, while a cluster moves to TLS. These clients can do
     /// everything
-    #[arg(long, env = "TRIMTAB_ALLOW_PLAIN_TEXT")]
-    pub allow_plain_text: bool,
+    #[arg(long, env = "TRIMTAB_ALLOW_PLAINTEXT")]
+    pub allow_plaintext: bool,
     /// Allow addresses that other machines can reach, without TLS. Their processes can then do
     /// everything
     #[arg(long, env = "TRIMTAB_INSECURE")]
@@ -225,7 +225,7 @@ impl ServeArgs {
             xds: self.xds.or(file.xds),
             dns: self.dns.or(file.dns),
             eureka: self.eureka.or(file.eureka),
-            eureka_plain_text: self.eureka_plain_text.or(file.eureka_plain_text),
+            eureka_plaintext: self.eureka_plaintext.or(file.eureka_plaintext),
             eureka_export: self.eureka_export.or(file.eureka_export),
             eureka_bridge: self.eureka_bridge.or(file.eureka_bridge),
             eureka_import: self.eureka_import.or(file.eureka_import),
@@ -237,18 +237,18 @@ impl ServeArgs {
             peers: self.peers.or(file.peers),
             join: self.join.or(file.join),
             data_dir: self.data_dir.or(file.data_dir),
-            snapshot_every: self.snapshot_every.or(file.snapshot_every),
+            snapshot_count: self.snapshot_count.or(file.snapshot_count),
             election_timeout: self.election_timeout.or(file.election_timeout),
             memory_limit: self.memory_limit.or(file.memory_limit),
             mass_expiry_hold: self.mass_expiry_hold.or(file.mass_expiry_hold),
-            mass_expiry_share: self.mass_expiry_share.or(file.mass_expiry_share),
+            mass_expiry_percent: self.mass_expiry_percent.or(file.mass_expiry_percent),
             mass_expiry_min: self.mass_expiry_min.or(file.mass_expiry_min),
             tls: self.tls.or(file.tls),
             role_mapping: self.role_mapping.or(file.role_mapping),
-            expired_grace: self.expired_grace.or(file.expired_grace),
+            expired_cert_grace: self.expired_cert_grace.or(file.expired_cert_grace),
             revoked: self.revoked.or(file.revoked),
-            deploying_sources: self.deploying_sources.or(file.deploying_sources),
-            audit: self.audit.or(file.audit),
+            deployer_sources: self.deployer_sources.or(file.deployer_sources),
+            audit_log: self.audit_log.or(file.audit_log),
             webhook_url_file: self.webhook_url_file.or(file.webhook_url_file),
             webhook_key_file: self.webhook_key_file.or(file.webhook_key_file),
             webhook_authorization_file: self
@@ -258,7 +258,7 @@ impl ServeArgs {
             prometheus: self.prometheus.or(file.prometheus),
             queries: self.queries.or(file.queries),
             allow_anonymous: self.allow_anonymous || file.allow_anonymous,
-            allow_plain_text: self.allow_plain_text || file.allow_plain_text,
+            allow_plaintext: self.allow_plaintext || file.allow_plaintext,
             insecure: self.insecure || file.insecure,
         }
     }

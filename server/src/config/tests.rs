@@ -111,7 +111,7 @@ fn flags_win_over_the_file_and_unknown_keys_are_refused() {
             data_dir = "from-file"
             peers = ["1=127.0.0.1:1", "3=127.0.0.1:3"]
             mass_expiry_hold = "5s"
-            mass_expiry_share = 30
+            mass_expiry_percent = 30
         "#,
     )
     .expect("written");
@@ -129,7 +129,7 @@ fn flags_win_over_the_file_and_unknown_keys_are_refused() {
     assert_eq!(
         (
             leases.mass_expiry_hold,
-            leases.mass_expiry_share,
+            leases.mass_expiry_percent,
             leases.mass_expiry_min
         ),
         (Duration::ZERO, 30, 3)
@@ -179,7 +179,7 @@ fn invalid_mass_expiry_setting_is_refused_with_its_value() {
     let refusal = |hold: &str, share, min| {
         refusal(ServeArgs {
             mass_expiry_hold: Some(hold.to_owned()),
-            mass_expiry_share: Some(share),
+            mass_expiry_percent: Some(share),
             mass_expiry_min: Some(min),
             ..args()
         })

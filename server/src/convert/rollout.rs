@@ -7,7 +7,7 @@ use std::time::Duration;
 use trimtab_load::scrape::series::Selector;
 use trimtab_proto::CHECK_OUTPUT_BYTES_MAX;
 use trimtab_proto::v1;
-use trimtab_registry::command::{NewCanary, StartRollout, SteerRollout};
+use trimtab_registry::command::{NewCanary, StartRollout, UpdateRollout};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::printable::is_printable;
 use trimtab_registry::rejection::Invalid;
@@ -40,11 +40,11 @@ pub(crate) fn start_rollout(
     })
 }
 
-pub(crate) fn steer_rollout(
-    request: v1::SteerRolloutRequest,
+pub(crate) fn update_rollout(
+    request: v1::UpdateRolloutRequest,
     identity: Identity,
     at_ms: u64,
-) -> Result<SteerRollout, Invalid> {
+) -> Result<UpdateRollout, Invalid> {
     let action = match request.action() {
         v1::RolloutAction::Pause => Action::Pause,
         v1::RolloutAction::Resume => Action::Resume,
@@ -63,7 +63,7 @@ pub(crate) fn steer_rollout(
         name => Some(GroupName::parse(name)?),
     };
 
-    Ok(SteerRollout {
+    Ok(UpdateRollout {
         service,
         action,
         expected_id,
@@ -244,7 +244,7 @@ pub(crate) fn rollout_state(state: State) -> v1::RolloutState {
         State::Progressing => v1::RolloutState::Progressing,
         State::Paused => v1::RolloutState::Paused,
         State::Held => v1::RolloutState::Held,
-        State::Done => v1::RolloutState::Done,
+        State::Completed => v1::RolloutState::Completed,
         State::RolledBack => v1::RolloutState::RolledBack,
         State::TakenOver => v1::RolloutState::TakenOver,
         State::Passed => v1::RolloutState::Passed,

@@ -48,7 +48,7 @@ pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute
         cluster_id,
         revision: view.route_revision.0,
         route: Some(route(&view.route)),
-        told_ago: None,
+        age: None,
         release_order: view.release_order.iter().map(ToString::to_string).collect(),
         baseline_capacity: view.baseline,
         first_registration: view.first_registration_at_ms.map(timestamp),
@@ -58,11 +58,8 @@ pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute
 /// Converts a route reported by an instance.
 pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownRoute, Invalid> {
     let route = known.route.unwrap_or_default();
-    let told_ago = known
-        .told_ago
-        .as_ref()
-        .and_then(trimtab_proto::duration::parse);
-    let told_ago_ms = told_ago.unwrap_or_default().as_millis();
+    let age = known.age.as_ref().and_then(trimtab_proto::duration::parse);
+    let age_ms = age.unwrap_or_default().as_millis();
     let groups = |names: &[String], limit| -> Result<Vec<_>, _> {
         names
             .iter()
@@ -79,7 +76,7 @@ pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownR
         rules: rule::parse(route.rules)?,
         cluster: known.cluster_id,
         revision: Revision(known.revision),
-        told_at_ms: at_ms.saturating_sub(u64::try_from(told_ago_ms).unwrap_or(u64::MAX)),
+        told_at_ms: at_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX)),
         weights: weights(&route.weights)?,
         policy: policy::parse(route.policy.unwrap_or_default())?,
         first_registration_at_ms: known.first_registration.as_ref().map(epoch_millis),
@@ -136,7 +133,7 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
 pub(crate) fn cluster_change(change: &ClusterChange) -> v1::ClusterChange {
     v1::ClusterChange {
         revision: change.revision.0,
-        what: change.what.clone(),
+        description: change.description.clone(),
         at: Some(timestamp(change.at_ms)),
         actor: change.author.actor.to_string(),
         reason: change.reason.to_string(),

@@ -50,7 +50,7 @@ pub(crate) fn synced_instance(
 }
 
 /// Converts the end of a program. `None` if it has no valid time.
-fn parse_exit(wire: &v1::ProgramExit) -> Option<Exit> {
+fn parse_exit(wire: &v1::ProcessExit) -> Option<Exit> {
     let at = wire.at()?.duration_since(UNIX_EPOCH).ok()?;
     Some(Exit {
         at_ms: at.as_millis().try_into().ok()?,

@@ -37,7 +37,7 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
             .into_iter()
             .filter(|source| source.is_link());
         for (link, status) in instances.sources.statuses(Instant::now(), links) {
-            if !link.is_link() || status.silent_for() < Some(KEPT_FOR) {
+            if !link.is_link() || status.stale_for() < Some(KEPT_FOR) {
                 continue;
             }
 

@@ -45,7 +45,7 @@ pub struct LeaseSettings {
     pub mass_expiry_hold: Duration,
     /// Mass-expiry protection starts when more than this percentage of the instances of a service,
     /// a zone or a replica are silent.
-    pub mass_expiry_share: u32,
+    pub mass_expiry_percent: u32,
     /// Minimum number of silent instances for mass-expiry protection. One or two instances may have
     /// ended on their own.
     pub mass_expiry_min: u32,
@@ -59,7 +59,7 @@ impl Default for LeaseSettings {
             break_grace: Duration::from_millis(500),
             address_grace: Duration::from_secs(2),
             mass_expiry_hold: Duration::from_secs(60),
-            mass_expiry_share: 50,
+            mass_expiry_percent: 50,
             mass_expiry_min: 3,
             retry: Duration::from_secs(2),
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use trimtab_proto::v1::{SilentNamespace, SourceStatus};
+use trimtab_proto::v1::{SourceStatus, StaleNamespace};
 use trimtab_registry::source::{Namespace, SourceName};
 
 use crate::convert;
@@ -193,12 +193,12 @@ impl SourceStreams {
     /// The namespaces that the active stream cannot read, and the `allowed` namespaces that it does
     /// not watch. Their instances are not counted here. `None` if there is no active stream, or if
     /// that stream has a problem as a whole.
-    pub(crate) fn silent_namespaces(
+    pub(crate) fn stale_namespaces(
         &self,
         now: Instant,
         name: &SourceName,
         allowed: BTreeSet<&Namespace>,
-    ) -> Option<Vec<SilentNamespace>> {
+    ) -> Option<Vec<StaleNamespace>> {
         let leading = self.0.lock();
         let source = leading.as_ref()?.sources.get(name)?;
         let active = source.streams.get(&source.active?)?;
@@ -207,15 +207,15 @@ impl SourceStreams {
         }
 
         let watched = &active.namespaces;
-        let named = |name: &Namespace| SilentNamespace {
+        let named = |name: &Namespace| StaleNamespace {
             name: name.to_string(),
-            ..SilentNamespace::default()
+            ..StaleNamespace::default()
         };
         let unreadable = watched.iter().filter_map(|(name, failure)| {
             let ReadFailure { problem, since } = failure.clone()?;
-            Some(SilentNamespace {
+            Some(StaleNamespace {
                 problem,
-                silent_for: Some(convert::duration(now.saturating_duration_since(since))),
+                stale_for: Some(convert::duration(now.saturating_duration_since(since))),
                 ..named(name)
             })
         });
@@ -301,7 +301,7 @@ impl Source {
         let silent_since = self.healthy_at.unwrap_or(leads_since);
         let mut status = SourceStatus {
             name: name.to_string(),
-            silent_for: Some(convert::duration(age(silent_since))),
+            stale_for: Some(convert::duration(age(silent_since))),
             ..SourceStatus::default()
         };
 
@@ -393,7 +393,7 @@ mod tests {
         assert_eq!(leader.beat(40, &a, "no apiserver"), Ok(true));
         assert_eq!(leader.beat(40, &b, "no apiserver"), Ok(false));
         let status = leader.status(41);
-        assert_eq!(status.silent_for.map(|time| time.seconds), Some(40));
+        assert_eq!(status.stale_for.map(|time| time.seconds), Some(40));
         assert_eq!((&*status.active, &*status.problem), ("a", "no apiserver"));
         assert_eq!(leader.beat(42, &b, ""), Ok(true));
         assert_eq!(leader.status(42).problem, "");

@@ -15,7 +15,6 @@ use crate::{advice, convert};
 
 mod address_conflicts;
 pub(crate) mod callers;
-pub(crate) mod calls;
 pub(super) mod causes;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
@@ -27,6 +26,7 @@ pub(crate) mod other_replicas;
 mod pods;
 mod recovered_split;
 pub(crate) mod replica;
+pub(crate) mod requests;
 mod rollback_advice;
 pub(crate) mod rollout;
 pub(crate) mod route;
@@ -60,15 +60,15 @@ fn severity(kind: AlarmKind) -> Severity {
     match kind {
         AlarmKind::ServiceDown
         | AlarmKind::FailedOver
-        | AlarmKind::CallsFail
+        | AlarmKind::HighErrorRate
         | AlarmKind::RouteOutdated
         | AlarmKind::CertificateExpiring
         | AlarmKind::NoLeader
         | AlarmKind::LogsDiverged
         | AlarmKind::StateDiverged
-        | AlarmKind::TaskFails
-        | AlarmKind::OtherCluster => Severity::Critical,
-        AlarmKind::CertificateDue | AlarmKind::RollingUpdate => Severity::Warning,
+        | AlarmKind::TaskFailing
+        | AlarmKind::ClusterIdMismatch => Severity::Critical,
+        AlarmKind::CertificateRenewalDue | AlarmKind::RollingUpdate => Severity::Warning,
         _ => Severity::Error,
     }
 }

@@ -25,7 +25,7 @@ use trimtab_tls::credentials;
 
 use crate::monitor::Monitor;
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmTracker, Change};
-use crate::monitor::alarms::{calls, certificates};
+use crate::monitor::alarms::{certificates, requests};
 use crate::monitor::cluster_status::own_status;
 use crate::monitor::overview::RegistryStatus;
 use crate::wall_clock;
@@ -70,12 +70,12 @@ pub(super) struct Recorded {
 
 /// What this replica has recorded about the calls of a service, beyond the last 10 seconds.
 #[derive(Debug, Default)]
-pub(crate) struct EarlierCalls {
+pub(crate) struct EarlierRequests {
     pub(super) long: LongWindows,
     pub(super) raised: Vec<Raised>,
 }
 
-impl EarlierCalls {
+impl EarlierRequests {
     /// Adds the `recent` calls. See [`Evidence`].
     pub(crate) fn evidence<'a>(
         &'a self,
@@ -205,8 +205,8 @@ impl Monitor {
 
         let kind = match changed.change {
             Change::Found => return,
-            Change::Began => TimelineKind::AlarmBegan,
-            Change::Ended => TimelineKind::AlarmEnded,
+            Change::Began => TimelineKind::AlarmFiring,
+            Change::Ended => TimelineKind::AlarmResolved,
         };
         if let Ok(service) = ServiceName::parse(&changed.alarm.service) {
             self.timeline
@@ -235,13 +235,17 @@ impl Monitor {
     /// Makes Envoys report the methods of the services whose calls fail, so that `status` can name
     /// them.
     fn publish_failing(&self, status: &RegistryStatus) {
-        use AlarmKind::{CallsFail, InstanceFails, ReleaseFails};
-        let is_about_calls =
-            |alarm: &Alarm| matches!(alarm.kind(), CallsFail | ReleaseFails | InstanceFails);
+        use AlarmKind::{HighErrorRate, InstanceHighErrorRate, ReleaseHighErrorRate};
+        let is_about_requests = |alarm: &Alarm| {
+            matches!(
+                alarm.kind(),
+                HighErrorRate | ReleaseHighErrorRate | InstanceHighErrorRate
+            )
+        };
         let failing: BTreeSet<ServiceName> = status
             .services
             .iter()
-            .filter(|service| service.alarms.iter().any(is_about_calls))
+            .filter(|service| service.alarms.iter().any(is_about_requests))
             .flat_map(|service| ServiceName::parse(&service.service))
             .collect();
 
@@ -260,9 +264,13 @@ impl Monitor {
             .add_start_times(&mut service.alarms);
     }
 
-    pub(crate) fn earlier_calls(&self, registry: &Registry, name: &ServiceName) -> EarlierCalls {
+    pub(crate) fn earlier_requests(
+        &self,
+        registry: &Registry,
+        name: &ServiceName,
+    ) -> EarlierRequests {
         let Some(service) = registry.service(name) else {
-            return EarlierCalls::default();
+            return EarlierRequests::default();
         };
         let now_ms = wall_clock::now_ms();
 
@@ -275,15 +283,15 @@ impl Monitor {
         let tracker = self.recorded.alarms.lock();
         let raised = tracker
             .raised_for(name.as_str(), now_ms)
-            .filter_map(|(alarm, age)| calls::to_raised(alarm, age));
-        EarlierCalls {
+            .filter_map(|(alarm, age)| requests::to_raised(alarm, age));
+        EarlierRequests {
             long,
             raised: raised.collect(),
         }
     }
 
     /// The calls to all services in the last hour.
-    pub(crate) fn history_of_calls(&self) -> MutexGuard<'_, History> {
+    pub(crate) fn history_of_requests(&self) -> MutexGuard<'_, History> {
         self.recorded.load.lock()
     }
 

@@ -6,7 +6,7 @@ use trimtab_registry::name::ServiceName;
 
 use crate::convert;
 use crate::monitor::Monitor;
-use crate::monitor::callers_behind::behind_for;
+use crate::monitor::lagging_callers::lag;
 
 const LISTED_MAX: usize = 1_000;
 
@@ -38,8 +38,8 @@ impl Monitor {
                 replica_id: caller.replica,
                 revision: caller.revision,
                 confirmed: caller.revision >= route_revision,
-                behind_for: behind_for(caller.revision, &changes).map(convert::duration),
-                refusal: caller.refusal.clone(),
+                lag: lag(caller.revision, &changes).map(convert::duration),
+                nack_message: caller.nack_message.clone(),
             });
 
         Ok(CallerList {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use trimtab_proto::v1::{CertificateStatus, EndingCertificate, ReplicaStatus};
+use trimtab_proto::v1::{CertificateStatus, ExpiringCertificate, ReplicaStatus};
 use trimtab_tls::Identity;
 
 use crate::monitor::Monitor;
@@ -26,33 +26,33 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
 
         // Each connection is reported once, under whatever expires first.
         let served = client.served_certificate();
-        if let Some(ends) = client.retiring_ca_expiry(&loaded)
+        if let Some(expires_at) = client.retiring_ca_expiry(&loaded)
             && served
                 .as_ref()
-                .is_none_or(|(_, served_ends)| ends < *served_ends)
+                .is_none_or(|(_, served_ends)| expires_at < *served_ends)
         {
-            let ending = EndingCertificate {
-                ca_expires: true,
-                ..connection(&certificate.identity, ends)
+            let ending = ExpiringCertificate {
+                ca_expires_first: true,
+                ..connection(&certificate.identity, expires_at)
             };
             add_local(&mut clients, ending);
             continue;
         }
 
         let presented = || (String::new(), certificate.not_after);
-        if let Some((served_by, ends)) =
+        if let Some((served_by, expires_at)) =
             served.or_else(|| client.needs_certificate().then(presented))
         {
-            let ending = EndingCertificate {
+            let ending = ExpiringCertificate {
                 served_by,
-                ..connection(&certificate.identity, ends)
+                ..connection(&certificate.identity, expires_at)
             };
             add_local(&mut clients, ending);
         }
     }
     for (identity, ended) in credentials.expired_clients() {
-        let ending = EndingCertificate {
-            refused: true,
+        let ending = ExpiringCertificate {
+            rejected: true,
             ..connection(&identity, ended)
         };
         add_local(&mut clients, ending);
@@ -62,26 +62,26 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
     ca_keys.sort_unstable();
     Some(CertificateStatus {
         ca_keys,
-        ends: loaded.certificate().not_after,
-        ca_ends: loaded.ca_not_after(),
+        expires_at: loaded.certificate().not_after,
+        ca_expires_at: loaded.ca_not_after(),
         clients: clients.into_values().collect(),
     })
 }
 
 /// The certificates of clients that end soon, summed over the replicas. The first end comes first.
-pub(super) fn ending_clients(replicas: &[ReplicaStatus]) -> Vec<EndingCertificate> {
+pub(super) fn ending_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertificate> {
     let mut clients = Clients::new();
     let statuses = replicas.iter().flat_map(|replica| &replica.certificates);
     for client in statuses.flat_map(|status| &status.clients) {
         add(&mut clients, client.clone());
     }
 
-    let mut clients: Vec<EndingCertificate> = clients.into_values().collect();
-    clients.sort_by_key(|client| client.ends);
+    let mut clients: Vec<ExpiringCertificate> = clients.into_values().collect();
+    clients.sort_by_key(|client| client.expires_at);
     clients
 }
 
-type Clients = BTreeMap<ClientKey, EndingCertificate>;
+type Clients = BTreeMap<ClientKey, ExpiringCertificate>;
 
 /// Certificates with the same key are reported together.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
@@ -90,42 +90,42 @@ struct ClientKey {
     is_refused: bool,
     /// Whether an instance serves the certificate.
     is_served: bool,
-    ca_expires: bool,
+    ca_expires_first: bool,
 }
 
-fn key(client: &EndingCertificate) -> ClientKey {
+fn key(client: &ExpiringCertificate) -> ClientKey {
     ClientKey {
         identity: client.identity.clone(),
-        is_refused: client.refused,
+        is_refused: client.rejected,
         is_served: !client.served_by.is_empty(),
-        ca_expires: client.ca_expires,
+        ca_expires_first: client.ca_expires_first,
     }
 }
 
-fn connection(identity: &Identity, ends: u64) -> EndingCertificate {
-    EndingCertificate {
+fn connection(identity: &Identity, expires_at: u64) -> ExpiringCertificate {
+    ExpiringCertificate {
         identity: identity.to_string(),
-        ends,
+        expires_at,
         connections: 1,
-        ..EndingCertificate::default()
+        ..ExpiringCertificate::default()
     }
 }
 
 /// Adds a connection of a client, or a refused client.
-fn add_local(clients: &mut Clients, client: EndingCertificate) {
+fn add_local(clients: &mut Clients, client: ExpiringCertificate) {
     if clients.len() < IDENTITIES_MAX || clients.contains_key(&key(&client)) {
         add(clients, client);
     }
 }
 
 /// Of several certificates of an identity, the first end counts.
-fn add(clients: &mut Clients, client: EndingCertificate) {
+fn add(clients: &mut Clients, client: ExpiringCertificate) {
     match clients.entry(key(&client)) {
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
             known.connections = known.connections.saturating_add(client.connections);
-            if client.ends < known.ends {
-                known.ends = client.ends;
+            if client.expires_at < known.expires_at {
+                known.expires_at = client.expires_at;
                 known.served_by = client.served_by;
             }
         }

@@ -19,12 +19,12 @@ const CLIENTS_MAX: usize = 10_000;
 impl Monitor {
     /// The clients of all replicas that answer.
     pub(crate) async fn list_clients(&self, request: ListClientsRequest) -> ListClientsResponse {
-        list_all(self, request.plain_text_only).await
+        list_all(self, request.plaintext_only).await
     }
 }
 
 /// The clients of this replica. Connections of one client with the same use and version are added.
-pub(crate) fn list_local(monitor: &Monitor, plain_text_only: bool) -> ListOwnClientsResponse {
+pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClientsResponse {
     let connections = &monitor.net.connections;
     let mut clients: BTreeMap<_, ConnectedClient> = BTreeMap::new();
     let mut seen = HashSet::new();
@@ -37,7 +37,7 @@ pub(crate) fn list_local(monitor: &Monitor, plain_text_only: bool) -> ListOwnCli
         .filter(|client| !client.uses.is_empty());
     let past = connections.past_clients().into_iter().map(past);
     for client in connected.chain(past) {
-        if plain_text_only && !client.is_plain_text {
+        if plaintext_only && !client.is_plaintext {
             continue;
         }
 
@@ -61,7 +61,9 @@ pub(crate) fn list_local(monitor: &Monitor, plain_text_only: bool) -> ListOwnCli
             Entry::Occupied(mut entry) => {
                 let known = entry.get_mut();
                 known.connections += client.connections;
-                known.certificate_ends = known.certificate_ends.min(client.certificate_ends);
+                known.certificate_expires_at = known
+                    .certificate_expires_at
+                    .min(client.certificate_expires_at);
             }
         }
     }
@@ -93,11 +95,11 @@ fn message(client: &ClientConnection) -> ConnectedClient {
         },
         uses: client.uses(),
         user_agent: client.user_agent().to_owned(),
-        certificate_ends: certificate.map_or(0, |certificate| certificate.not_after),
+        certificate_expires_at: certificate.map_or(0, |certificate| certificate.not_after),
         connections: 1,
-        is_plain_text: matches!(
+        is_plaintext: matches!(
             client.subject,
-            Subject::PlainText | Subject::EurekaPlainText
+            Subject::Plaintext | Subject::EurekaPlaintext
         ),
         ..ConnectedClient::default()
     }
@@ -108,17 +110,17 @@ fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> Con
     ConnectedClient {
         address: address.to_string(),
         uses,
-        is_plain_text: true,
+        is_plaintext: true,
         disconnected_at,
         ..ConnectedClient::default()
     }
 }
 
 /// The clients of all replicas.
-pub(crate) async fn list_all(monitor: &Monitor, plain_text_only: bool) -> ListClientsResponse {
+pub(crate) async fn list_all(monitor: &Monitor, plaintext_only: bool) -> ListClientsResponse {
     let others = monitor.cluster.peers.ids();
     let asked = others.iter().map(|id| async move {
-        let request = ListOwnClientsRequest { plain_text_only };
+        let request = ListOwnClientsRequest { plaintext_only };
         let answer = monitor
             .cluster
             .peers
@@ -129,7 +131,7 @@ pub(crate) async fn list_all(monitor: &Monitor, plain_text_only: bool) -> ListCl
 
     let mut merged = ListClientsResponse::default();
     let answers = join_all(asked).await.into_iter();
-    for answer in answers.chain([Ok(list_local(monitor, plain_text_only))]) {
+    for answer in answers.chain([Ok(list_local(monitor, plaintext_only))]) {
         match answer {
             Ok(answer) => {
                 merged.clients.extend(answer.clients);

@@ -53,7 +53,7 @@ impl Monitor {
             has_quorum: consensus.has_leader() || other_leader.is_some(),
             alarms,
             replicas,
-            answered_by: self.cluster.id,
+            served_by: self.cluster.id,
             possibly_stale,
             cluster_version: registry.cluster_version(),
             changes: registry
@@ -161,10 +161,10 @@ pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
         http_address: http_address.unwrap_or_default(),
         connections: monitor.net.connections.count() as u64,
         connections_max: monitor.net.limit.max() as u64,
-        unanswered_by: silent_members(monitor),
-        audit_problem: monitor.net.audit.problem().unwrap_or_default(),
+        unresponsive_peers: silent_members(monitor),
+        audit_error: monitor.net.audit.problem().unwrap_or_default(),
         certificates: certificates::status(monitor),
-        accepts_plain_text: monitor.net.accepts_plain_text,
+        accepts_plaintext: monitor.net.accepts_plaintext,
     }
 }
 

@@ -24,7 +24,7 @@ use crate::callers::kind;
 use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::alarms::callers::CallerFacts;
-use crate::monitor::callers_behind;
+use crate::monitor::lagging_callers;
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::service_health;
 use crate::monitor::stored_state::StoredState;
@@ -83,7 +83,7 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
     } = service;
 
     let mut rejecting = lists::third_party_callers(name, &facts.callers);
-    rejecting.retain(|caller| !caller.refusal.is_empty());
+    rejecting.retain(|caller| !caller.nack_message.is_empty());
 
     // The replicas have either counted the callers or listed them, but never both. So adding the
     // listed callers to the counts does not count a caller twice.
@@ -100,14 +100,14 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
 
     let callers = CallerFacts {
         count,
-        behind: &callers_behind::list(&facts.acks, &details.stored.changes),
+        behind: &lagging_callers::list(&facts.acks, &details.stored.changes),
         rejection: rejecting.first().copied(),
     };
 
     let described = match state {
         ServiceState::Routed(view) => {
             let mut described = routed(view, facts.load.of(name), details, &callers);
-            let silent = &facts.of_replicas.silent_sources;
+            let silent = &facts.of_replicas.stale_sources;
             for from in facts.registry.allowed_in(name) {
                 if from.source.is_link() {
                     described
@@ -141,11 +141,11 @@ fn routed(
 
     let groups = group_statuses(view, load, details, load_of);
     let alarms = alarms::service::alarms(view, &groups, load, details, callers);
-    let requests: Rate = loads.values().map(Rate::from_requests).sum();
+    let overall: Rate = loads.values().map(Rate::from_requests).sum();
     DescribeResponse {
         totals: Some(ServiceTotals {
-            calls: requests.calls,
-            errors: requests.faults,
+            requests: overall.requests,
+            errors: overall.faults,
             latency_mean: mean_latency(&loads.values().sum(), is_scraped),
             is_scraped,
             ..ServiceTotals::default()
@@ -162,7 +162,7 @@ fn routed(
         window: Some(convert::duration(details.window)),
         settles_within: (!is_settled).then(|| convert::duration(details.settles_within)),
         registers_within: details.registers_within.map(convert::duration),
-        no_instance_calls: loads.get(&None).map_or(0, |load| load.calls),
+        no_instance_requests: loads.get(&None).map_or(0, |load| load.requests),
         alarms,
         mass_expiries: details.mass_expiries.clone(),
         rollout: details.stored.rollout.clone(),
@@ -185,18 +185,18 @@ fn group_statuses(
 
     // Only the calls that followed the weights count for the share of a group. Scraped calls do
     // not say how they were routed, so all of them count.
-    let weighted_calls = |group: &GroupName| {
+    let weighted_requests = |group: &GroupName| {
         if is_scraped {
-            load_of(group).calls
+            load_of(group).requests
         } else {
-            load.by_weight(&Some(group.clone()), |load| load.calls)
+            load.by_weight(&Some(group.clone()), |load| load.requests)
         }
     };
     // The sum is a u128, because a caller can report huge counts.
-    let total_calls: u128 = view
+    let total_requests: u128 = view
         .groups
         .iter()
-        .map(|(group, _)| u128::from(weighted_calls(group)))
+        .map(|(group, _)| u128::from(weighted_requests(group)))
         .sum();
 
     let statuses = view.groups.iter().map(|(group, state)| {
@@ -213,10 +213,10 @@ fn group_statuses(
             status.latency_estimate = mean_latency(&load_of(group), is_scraped);
         }
 
-        let calls = weighted_calls(group);
-        let share = basis_points(calls, total_calls);
+        let requests = weighted_requests(group);
+        let share = basis_points(requests, total_requests);
         GroupStatus {
-            direct_calls: status.calls.saturating_sub(calls),
+            direct_requests: status.requests.saturating_sub(requests),
             // Soon after a change of the route, the counted calls still show the earlier shares.
             observed_basis_points: if is_settled { share } else { None },
             gone_for: stored.gone.get(group).copied().map(convert::duration),
@@ -235,9 +235,9 @@ fn tally_groups(view: &ServiceView) -> BTreeMap<&GroupName, Tally> {
     tallies
 }
 
-/// The share of `calls` in `total_calls`. `None` if there were no calls at all.
-fn basis_points(calls: u64, total_calls: u128) -> Option<u32> {
-    let share = (u128::from(calls) * u128::from(WHOLE)).checked_div(total_calls)?;
+/// The share of `requests` in `total_requests`. `None` if there were no calls at all.
+fn basis_points(requests: u64, total_requests: u128) -> Option<u32> {
+    let share = (u128::from(requests) * u128::from(WHOLE)).checked_div(total_requests)?;
     u32::try_from(share).ok()
 }
 
@@ -295,13 +295,13 @@ fn mean_latency(load: &Load, is_scraped: bool) -> Option<prost_types::Duration> 
 
 fn with_load(status: GroupStatus, load: Load) -> GroupStatus {
     GroupStatus {
-        calls: load.calls,
+        requests: load.requests,
         errors: load.errors,
         client_errors: load.client_errors,
         unreachable: load.unreachable,
         latency_estimate: load.latency_estimate().map(convert::duration),
         latency_mean: load.mean_latency().map(convert::duration),
-        last_call_age: load.last_call_age.map(convert::duration),
+        last_request_age: load.last_request_age.map(convert::duration),
         latency_p50: load.latencies.quantile(0.5).map(convert::duration),
         latency_p99: load.latencies.quantile(0.99).map(convert::duration),
         ..status

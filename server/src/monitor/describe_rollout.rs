@@ -27,7 +27,7 @@ pub(crate) fn describe(
     let checkpoint = shown_checkpoint(rollout, current);
 
     let analysis = |service: &ServiceCheckpoint| match rollout.state {
-        State::Done => service.bake.clone(),
+        State::Completed => service.bake.clone(),
         _ => service
             .analysis
             .clone()
@@ -103,7 +103,7 @@ fn shown_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> Ro
     // An operator's end stores no checkpoint, so the values could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
     let is_of_other_step = !is_of_current_step(&checkpoint, rollout);
-    if is_of_other_step || (is_ended_by_operator && rollout.state != State::Done) {
+    if is_of_other_step || (is_ended_by_operator && rollout.state != State::Completed) {
         checkpoint.intervals = 0;
         checkpoint.elapsed_intervals = 0;
         checkpoint.waits_for = None;
@@ -131,14 +131,16 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
             cause,
             format!("{message}. After a resume, the step would wait: {newer}"),
         ),
-        State::Done if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None => {
+        State::Completed
+            if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None =>
+        {
             // A hold replaces the verdict with its reason.
             if cause == waits_for.cause() {
                 return (cause, newer.clone());
             }
             (waits_for.cause(), format!("{message}. But {newer}"))
         }
-        State::Done if rollout.awaits_teardown => {
+        State::Completed if rollout.awaits_teardown => {
             (cause, format!("{message}. The teardown waits: {newer}"))
         }
         _ => (cause, message.clone()),

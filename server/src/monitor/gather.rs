@@ -97,7 +97,7 @@ impl Monitor {
                 .alarms
                 .extend(alarms::callers::unknown(facts.acks.reasons_to_wait.clone()));
         }
-        let silent = &facts.of_replicas.silent_sources;
+        let silent = &facts.of_replicas.stale_sources;
         described
             .alarms
             .extend(alarms::sources::service_alarms(view, silent, facts.now_ms));
@@ -107,7 +107,7 @@ impl Monitor {
         // A recent status of all services is expensive to gather. It is needed only if this service
         // is part of an incident, whose cause or symptoms are in other services.
         let is_in_incident = described.alarms.iter().any(causes::is_trouble)
-            && facts.load.failed_calls.involves(&name);
+            && facts.load.failed_requests.involves(&name);
         let others = if is_in_incident {
             self.recent_status().await.ok()
         } else {
@@ -148,7 +148,7 @@ impl Monitor {
                 .chain(facts.acks.reasons_to_wait.clone());
             alarms.extend(alarms::callers::unknown(reasons));
         }
-        let silent = facts.of_replicas.silent_sources.iter();
+        let silent = facts.of_replicas.stale_sources.iter();
         alarms.extend(silent.flat_map(|source| alarms::sources::silent(source, facts.now_ms)));
         alarms.extend(certificates::summary(
             facts.of_replicas.certificate_severity(),
@@ -186,7 +186,7 @@ impl Monitor {
 
         let others = others.into_iter().flat_map(|status| &status.services);
         let all_services = others.chain(services.iter());
-        let incidents = Incidents::find(all_services, &facts.load.failed_calls, facts.now_ms);
+        let incidents = Incidents::find(all_services, &facts.load.failed_requests, facts.now_ms);
         for service in services {
             incidents.explain(service, &facts.registry, facts.now_ms);
         }

@@ -70,7 +70,7 @@ pub(crate) enum Column {
     Service,
     Ready,
     Callers,
-    Calls,
+    Requests,
     /// The share of failed calls.
     Failed,
 }
@@ -78,12 +78,12 @@ pub(crate) enum Column {
 impl Column {
     fn compare(self, a: &DescribeResponse, b: &DescribeResponse) -> Ordering {
         let [a_totals, b_totals] = [a, b].map(|service| service.totals.unwrap_or_default());
-        let failed = |totals: ServiceTotals| totals.errors as f64 / totals.calls.max(1) as f64;
+        let failed = |totals: ServiceTotals| totals.errors as f64 / totals.requests.max(1) as f64;
         match self {
             Self::Service => a.service.cmp(&b.service),
             Self::Ready => a_totals.ready.cmp(&b_totals.ready),
             Self::Callers => a.callers.cmp(&b.callers),
-            Self::Calls => a_totals.calls.cmp(&b_totals.calls),
+            Self::Requests => a_totals.requests.cmp(&b_totals.requests),
             Self::Failed => failed(a_totals).total_cmp(&failed(b_totals)),
         }
     }

@@ -66,7 +66,10 @@ impl Monitor {
         // A command that follows a rollout asks each second. Listing all callers costs too much for
         // that.
         let is_followed = |rollout: &v1::Rollout| {
-            let has_answer = matches!(rollout.state(), RolloutState::Done | RolloutState::Held);
+            let has_answer = matches!(
+                rollout.state(),
+                RolloutState::Completed | RolloutState::Held
+            );
             matches!(request.key, Some(Key::Id(_))) && !has_answer
         };
         if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_followed(rollout)) {
@@ -216,7 +219,7 @@ impl Monitor {
             };
             let silent = callers
                 .callers_of(service)
-                .find(|caller| kind::profile(caller).is_silent);
+                .find(|caller| kind::profile(caller).lacks_load_reports);
             if let Some(silent) = silent
                 && !has_metrics()
             {

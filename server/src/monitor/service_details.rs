@@ -8,7 +8,7 @@ use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::state::Registry;
 
 use crate::monitor::Monitor;
-use crate::monitor::background::EarlierCalls;
+use crate::monitor::background::EarlierRequests;
 use crate::monitor::stored_state::StoredState;
 use crate::wall_clock;
 
@@ -27,7 +27,7 @@ pub(crate) struct ServiceDetails {
     /// A loss of instances in the only group with weight: its capacity before, and the time since
     /// the last instance stopped sending keepalives.
     pub(crate) loss: Option<(u64, Duration)>,
-    pub(crate) calls: EarlierCalls,
+    pub(crate) requests: EarlierRequests,
     pub(crate) stored: StoredState,
     /// The wall clock.
     pub(crate) now_ms: u64,
@@ -53,7 +53,7 @@ impl ServiceDetails {
                 .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
             mass_expiries,
             contested_ids: monitor.instances.keepalives.contested(service),
-            calls: monitor.earlier_calls(registry, service),
+            requests: monitor.earlier_requests(registry, service),
             stored,
             now_ms: wall_clock::now_ms(),
         }

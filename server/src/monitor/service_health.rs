@@ -50,9 +50,12 @@ fn health(described: &DescribeResponse) -> ServiceHealth {
     let serves = |group: &GroupStatus| group.intended_basis_points > 0 && group.ready > 0;
     let has_alarms = !described.alarms.is_empty();
     // Ten failures in the window raise an alarm. A service with few calls never has so many.
-    let ServiceTotals { calls, errors, .. } = described.totals.unwrap_or_default();
-    let mostly_fails =
-        errors >= 2 && errors >= calls - errors.min(calls) && described.settles_within.is_none();
+    let ServiceTotals {
+        requests, errors, ..
+    } = described.totals.unwrap_or_default();
+    let mostly_fails = errors >= 2
+        && errors >= requests - errors.min(requests)
+        && described.settles_within.is_none();
 
     if described.gone_for.is_some() {
         ServiceHealth::Gone
@@ -86,7 +89,7 @@ mod tests {
             route: Some(Route::default()),
             groups: vec![group(10_000, ready), group(0, 2)],
             totals: Some(ServiceTotals {
-                calls: 205,
+                requests: 205,
                 errors: 7,
                 ..ServiceTotals::default()
             }),
@@ -108,7 +111,7 @@ mod tests {
         let expected = ServiceTotals {
             instances: 4,
             ready: 3,
-            calls: 205,
+            requests: 205,
             errors: 7,
             ..ServiceTotals::default()
         };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tonic::Status;
-use trimtab_load::dependencies::Calls;
+use trimtab_load::dependencies::Requests;
 use trimtab_load::load::LOAD_WINDOW;
 use trimtab_proto::screens::v1alpha1::{Dependency, ServiceMap};
 use trimtab_proto::v1::{DescribeResponse, ServiceHealth};
@@ -62,13 +62,13 @@ impl Monitor {
             .iter()
             .filter(|&(&(caller, _, called), _)| is_on_map(caller, called))
             .take(SERVICES_MAX * SERVICES_MAX)
-            .map(|(&(caller, group, called), calls)| Dependency {
+            .map(|(&(caller, group, called), requests)| Dependency {
                 caller_service: caller.to_owned(),
                 caller_group: group.to_owned(),
                 service: called.to_owned(),
-                calls: calls.calls,
-                errors: calls.errors,
-                latency_mean: calls.mean_latency().map(convert::duration),
+                requests: requests.requests,
+                errors: requests.errors,
+                latency_mean: requests.mean_latency().map(convert::duration),
             })
             .collect();
 
@@ -90,7 +90,7 @@ impl Monitor {
 fn center_then_neighbours<'a>(
     center: &str,
     services: &[&'a DescribeResponse],
-    edges: &BTreeMap<(&str, &str, &str), Calls>,
+    edges: &BTreeMap<(&str, &str, &str), Requests>,
 ) -> Vec<&'a DescribeResponse> {
     let mut wanted = BTreeSet::from([center]);
     for &(caller, _, called) in edges.keys() {

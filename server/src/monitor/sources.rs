@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 use tonic::Status;
-use trimtab_proto::v1::{AllowedNamespace, ListSourcesResponse, SilentNamespace, SourceStatus};
+use trimtab_proto::v1::{AllowedNamespace, ListSourcesResponse, SourceStatus, StaleNamespace};
 use trimtab_registry::service::Service;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::state::Registry;
@@ -48,7 +48,7 @@ pub(super) fn statuses(
         .sources
         .statuses(Instant::now(), registry.sources());
     for (name, status) in &mut statuses {
-        status.silent_namespaces = silent_namespaces(monitor, &registry, name);
+        status.stale_namespaces = stale_namespaces(monitor, &registry, name);
     }
 
     let wanted = statuses.into_iter().filter(|(_, status)| is_wanted(status));
@@ -69,11 +69,11 @@ pub(super) fn statuses(
 }
 
 /// The namespaces that a source cannot read or does not watch, with their numbers of instances.
-fn silent_namespaces(
+fn stale_namespaces(
     monitor: &Monitor,
     registry: &Registry,
     source: &SourceName,
-) -> Vec<SilentNamespace> {
+) -> Vec<StaleNamespace> {
     let allowed = || {
         registry
             .allowed()
@@ -84,7 +84,7 @@ fn silent_namespaces(
     let mut silent = monitor
         .instances
         .sources
-        .silent_namespaces(Instant::now(), source, names)
+        .stale_namespaces(Instant::now(), source, names)
         .unwrap_or_default();
 
     for (service, from) in allowed() {

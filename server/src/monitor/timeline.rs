@@ -178,7 +178,7 @@ mod tests {
         let timeline = Timeline::default();
         let name = |number: usize| ServiceName::parse(&format!("s{number}")).expect("valid");
         let add = |number, text: &str| {
-            timeline.add_alarm(&name(number), 1, TimelineKind::AlarmBegan, text);
+            timeline.add_alarm(&name(number), 1, TimelineKind::AlarmFiring, text);
         };
         add(0, "quiet");
         (0..2 * ENTRIES_MAX).for_each(|count| add(1, &count.to_string()));

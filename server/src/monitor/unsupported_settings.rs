@@ -77,7 +77,7 @@ impl Setting {
         match self {
             Setting::Balancing => "balancing",
             Setting::PreferZone => "prefer-zone",
-            Setting::Subset => "subset",
+            Setting::Subset => "subset-size",
             Setting::SlowStart => "slow-start",
             Setting::EjectAfter => "eject-after",
             Setting::MaxEjected => "max-ejected",
@@ -238,11 +238,11 @@ mod tests {
         for (profile, zone, expected) in [
             (complete, "a", ""),
             (complete, "", "prefer-zone"),
-            (old, "a", "balancing subset eject-after"),
+            (old, "a", "balancing subset-size eject-after"),
             (
                 plain,
                 "",
-                "balancing prefer-zone subset slow-start eject-after",
+                "balancing prefer-zone subset-size slow-start eject-after",
             ),
             (limited, "a", "max-ejected"),
             (link, "", ""),
@@ -266,8 +266,7 @@ mod tests {
             ..CallerProfile::default()
         };
         let cart = caller(profile, "");
-        let expected =
-            "subset is not obeyed by client 1.0: it connects to all instances. Callers (2): cart";
+        let expected = "subset-size is not obeyed by client 1.0: it connects to all instances. Callers (2): cart";
         assert_eq!(warnings(&before, &after, &[&cart, &cart]), [expected]);
         assert!(warnings(&after, &before, &[&cart]).is_empty());
     }

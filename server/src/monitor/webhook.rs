@@ -58,8 +58,9 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
     loop {
         ticks.tick().await;
         while let Ok(change) = changes.try_recv() {
-            let has_all_calls = has_all_calls(&monitor.cluster.raft.registry(), &change.alarm);
-            deliveries.alarms.push(change, has_all_calls);
+            let has_all_requests =
+                has_all_requests(&monitor.cluster.raft.registry(), &change.alarm);
+            deliveries.alarms.push(change, has_all_requests);
         }
         for event in deliveries.next_events(monitor) {
             deliveries.busy.insert(event.subject.clone());
@@ -71,7 +72,7 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
 }
 
 /// Whether the group of an alarm is the only one with weight.
-fn has_all_calls(registry: &Registry, alarm: &Alarm) -> bool {
+fn has_all_requests(registry: &Registry, alarm: &Alarm) -> bool {
     let service = alarm
         .service
         .parse()

@@ -95,7 +95,7 @@ mod tests {
         let admission = Arc::new(Admission::new(None, Arc::default(), Methods::default()));
         let pressure = admission.pressure.clone();
         pressure.send_replace(MemoryPressure::Critical);
-        let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        let client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
         let connection = admission.connect(Arc::new(client));
         let is_cut_off = async || {
             let cut_off = timeout(10 * CATCH_UP_TIMEOUT, must_be_cut_off(&connection));

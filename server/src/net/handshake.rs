@@ -22,8 +22,8 @@ pub(super) async fn handshake(
     tls: &TlsSettings,
     audit: &Audit,
 ) -> Option<(ServerStream, ClientConnection)> {
-    let port_allows_plain_text = match port {
-        Port::Eureka { allows_plain_text } => allows_plain_text,
+    let port_allows_plaintext = match port {
+        Port::Eureka { allows_plaintext } => allows_plaintext,
         Port::Main | Port::Xds | Port::Http => false,
     };
     let options = AcceptOptions {
@@ -36,7 +36,7 @@ pub(super) async fn handshake(
             Port::Xds => tls.allow_anonymous,
             Port::Http => true,
         },
-        allow_plain_text: tls.allow_plain_text || port_allows_plain_text,
+        allow_plaintext: tls.allow_plaintext || port_allows_plaintext,
     };
 
     let accepted = timeout(HANDSHAKE_TIMEOUT, accept(socket, &tls.credentials, options));
@@ -46,12 +46,10 @@ pub(super) async fn handshake(
             let client = ClientConnection::over_tls(from, certificate, chain, tls, audit.clone());
             Some((socket, client))
         }
-        Ok((socket, _)) if tls.allow_plain_text => {
-            Some((socket, ClientConnection::plain_text(from)))
-        }
+        Ok((socket, _)) if tls.allow_plaintext => Some((socket, ClientConnection::plaintext(from))),
         Ok((socket, _)) => Some((
             socket,
-            ClientConnection::eureka_plain_text(from, audit.clone()),
+            ClientConnection::eureka_plaintext(from, audit.clone()),
         )),
         Err(error) => {
             debug!(%from, %error, "TLS handshake failed");

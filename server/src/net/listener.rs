@@ -177,7 +177,7 @@ impl Listener {
 
         let (socket, entry) = match &acceptor.tls {
             None => {
-                let client = ClientConnection::plain_text(from);
+                let client = ClientConnection::plaintext(from);
                 (Either::Right(socket), acceptor.connections.add(client))
             }
             Some(tls) => self.open_tls(socket, from, tls, &mut permits).await?,

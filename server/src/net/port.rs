@@ -9,5 +9,5 @@ pub(crate) enum Port {
     /// Probes, metrics, the HTTP API and the console, over HTTP/1.1. Probes have no certificate.
     Http,
     /// Eureka's API, over HTTP/1.1. It has the connection limits of the main port.
-    Eureka { allows_plain_text: bool },
+    Eureka { allows_plaintext: bool },
 }

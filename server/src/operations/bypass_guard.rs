@@ -45,13 +45,13 @@ impl Operations {
             .collect();
         let results = join_all(instances.iter().map(|instance| self.served_now(instance))).await;
 
-        let mut calls = Table::default();
+        let mut requests = Table::default();
         let mut seconds = 0.0;
         let mut warning = None;
         for (instance, result) in instances.iter().zip(results) {
             match result {
                 Ok(served) => {
-                    calls.merge(&served);
+                    requests.merge(&served);
                     seconds += OBSERVED_FOR.as_secs_f64();
                 }
                 Err(reason) => {
@@ -63,19 +63,19 @@ impl Operations {
             }
         }
 
-        if probes::unexplained(&calls, seconds) > 0.0 {
+        if probes::unexplained(&requests, seconds) > 0.0 {
             return Err(format!(
                 "group {group} of service {service} has served {} calls in {OBSERVED_FOR:?}, by its own \
                  metrics: {}. Find the callers that ignore the weights, or keep old connections",
-                calls.calls(),
-                probes::busiest(&calls),
+                requests.requests(),
+                probes::busiest(&requests),
             ));
         }
 
-        if warning.is_none() && calls.calls() > 0 {
+        if warning.is_none() && requests.requests() > 0 {
             warning = Some(format!(
                 "group {group} has still served calls, which may be probes: {}",
-                probes::busiest(&calls)
+                probes::busiest(&requests)
             ));
         }
         Ok(warning)
@@ -97,6 +97,6 @@ impl Operations {
         sleep_until(started + OBSERVED_FOR).await;
         let second = scrape().await?;
         let growth = second.since(&first).ok_or("its counters have fallen")?;
-        Ok(growth.calls)
+        Ok(growth.requests)
     }
 }

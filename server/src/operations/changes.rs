@@ -24,7 +24,7 @@ use crate::monitor::unsupported_settings;
 use crate::operations::Operations;
 use crate::operations::error_rate_guard;
 use crate::operations::principal::Principal;
-use crate::operations::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
+use crate::operations::teardown_guard::{IDLE_FOR_DEFAULT, InUse, TeardownCheck};
 use crate::raft::transport::query::ASK_TIMEOUT;
 use crate::wall_clock;
 
@@ -59,7 +59,7 @@ impl Operations {
         if let Some(failures) = &failures
             && !command.change.force
         {
-            return Err(unless_forced(Reason::Refused, failures.clone()));
+            return Err(unless_forced(Reason::Rejected, failures.clone()));
         }
 
         let outcome = self
@@ -132,10 +132,10 @@ impl Operations {
         request: TeardownRequest,
     ) -> Result<TeardownResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let quiet = match request.quiet {
-            Some(quiet) => Some(trimtab_proto::duration::parse(&quiet).ok_or_else(|| {
-                let seconds = format_args!("{} s", quiet.seconds);
-                from_invalid(Invalid::new("quiet", seconds, "must not be negative"))
+        let idle_for = match request.idle_for {
+            Some(idle_for) => Some(trimtab_proto::duration::parse(&idle_for).ok_or_else(|| {
+                let seconds = format_args!("{} s", idle_for.seconds);
+                from_invalid(Invalid::new("idle_for", seconds, "must not be negative"))
             })?),
             None => None,
         };
@@ -168,7 +168,7 @@ impl Operations {
                 ..command.clone()
             };
             let warnings = self
-                .guard_teardown(&mut single, quiet, ignores_alarms)
+                .guard_teardown(&mut single, idle_for, ignores_alarms)
                 .await
                 .inspect_err(|status| debug!(reason = status.message(), "teardown refused"))?;
             debug!(service = %single.service, group = %single.group, "teardown guards passed");
@@ -313,7 +313,7 @@ impl Operations {
                 continue;
             };
 
-            let earlier = self.monitor.earlier_calls(&registry, name);
+            let earlier = self.monitor.earlier_requests(&registry, name);
             let now = self.cluster.started.elapsed();
             let is_settled = self.callers.disruptions.settles_within(now, name).is_zero();
             if error_rate_guard::has_findings(&earlier.evidence(&view, load.of(name), is_settled)) {
@@ -384,13 +384,13 @@ impl Operations {
     async fn guard_teardown(
         &self,
         teardown: &mut Teardown,
-        quiet: Option<Duration>,
+        idle_for: Option<Duration>,
         ignores_alarms: bool,
     ) -> Result<Vec<String>, Status> {
         if !ignores_alarms && !teardown.change.force {
             self.check_way_back(teardown).await?;
         }
-        self.check_unused(teardown, quiet).await
+        self.check_unused(teardown, idle_for).await
     }
 
     /// Counts the instances of the group that have registered through Eureka.
@@ -410,7 +410,7 @@ impl Operations {
     async fn check_unused(
         &self,
         teardown: &mut Teardown,
-        quiet: Option<Duration>,
+        idle_for: Option<Duration>,
     ) -> Result<Vec<String>, Status> {
         self.cluster.raft.operator_read_barrier().await?;
         let view = self.callers.applied_view(&teardown.service)?;
@@ -431,8 +431,8 @@ impl Operations {
             group: &teardown.group,
             route_revision: route_revision.0,
             // By default, a teardown that ends the remaining streams needs no quiet time.
-            quiet: quiet.unwrap_or(if end_streams_after.is_zero() {
-                QUIET_DEFAULT
+            idle_for: idle_for.unwrap_or(if end_streams_after.is_zero() {
+                IDLE_FOR_DEFAULT
             } else {
                 Duration::ZERO
             }),
@@ -455,7 +455,7 @@ impl Operations {
                     unless_forced(Reason::NotReady, message)
                 }
                 InUse::ForNow(reason) => unless_forced(Reason::NotReady, reason),
-                InUse::ByName(reason) => unless_forced(Reason::Refused, reason),
+                InUse::ByName(reason) => unless_forced(Reason::Rejected, reason),
             })?;
 
         let bypass = self.check_bypass(&view, &teardown.group).await;

@@ -13,7 +13,7 @@ use trimtab_registry::state::Registry;
 use trimtab_rollout::stored_checkpoint;
 
 use crate::advice;
-use crate::monitor::alarms::calls;
+use crate::monitor::alarms::requests;
 
 /// What the calls of a service say about a change of its weights.
 #[derive(Debug, Default)]
@@ -64,13 +64,13 @@ pub(crate) fn objections(
         };
 
         let name = service.name();
-        if finding.subject.kind() == Kind::InstanceFails {
+        if finding.subject.kind() == Kind::InstanceHighErrorRate {
             objections
                 .warnings
-                .push(calls::from_finding(name, finding).to_string());
+                .push(requests::from_finding(name, finding).to_string());
         } else if refuses(&finding, group, service) {
             objections.refusal.get_or_insert_with(|| {
-                let problem = calls::from_finding(name, finding.clone()).problem();
+                let problem = requests::from_finding(name, finding.clone()).problem();
                 let rollback = advice::action(Verb::Rollback, name.as_str(), group.as_str());
                 format!("in service {name}, {problem}. To take {group} back: {rollback}")
             });
@@ -83,7 +83,7 @@ pub(crate) fn objections(
 /// is probably repairing an outage. So such a return is refused only if that release has had faults
 /// in the last seconds.
 fn refuses(finding: &Finding, group: &GroupName, service: &Service) -> bool {
-    let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseFails;
+    let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseHighErrorRate;
     finding
         .better
         .as_ref()
@@ -126,7 +126,7 @@ pub(crate) fn failing_targets(
                 .group
                 .parse()
                 .is_ok_and(|group| gain(change, &group) > 0);
-            if gains && alarm.kind() == AlarmKind::ReleaseFails {
+            if gains && alarm.kind() == AlarmKind::ReleaseHighErrorRate {
                 warnings.push(format!("this may do harm, because {}", alarm.message));
             }
         }

@@ -4,7 +4,7 @@ use tonic::Status;
 use trimtab_load::scrape::names::{Metric, Peer};
 use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{Scrape, probes};
-use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::requests::method::OTHER;
 use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse, InspectedMetric};
 use trimtab_registry::instance;
 use trimtab_registry::name::ServiceName;
@@ -15,7 +15,7 @@ use crate::operations::Operations;
 use crate::operations::principal::Principal;
 use crate::operations::scrape::{Endpoint, SCRAPE_TIMEOUT};
 
-const NO_CALLS: &str = "many exporters count from the first call on. Otherwise turn on the server \
+const NO_REQUESTS: &str = "many exporters count from the first call on. Otherwise turn on the server \
     metrics of Spring Boot Actuator, OpenTelemetry or gRPC, or export http_requests_total with the \
     labels handler and code";
 const NO_ROUTES: &str = "turn on the label of the route, such as includePath. Without it, probes \
@@ -74,43 +74,44 @@ impl Operations {
             instance_id: instance.id().to_string(),
             group: instance.group().to_string(),
             endpoint: endpoint.to_string(),
-            metrics: [call_rows(&scrape), process_rows(&scrape, &counters)].concat(),
+            metrics: [request_rows(&scrape), process_rows(&scrape, &counters)].concat(),
         })
     }
 }
 
 /// The rows about the calls that the instance has served.
-fn call_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
-    let calls = &scrape.calls;
+fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
+    let requests = &scrape.requests;
     let mut served = row(
         "served calls",
-        "failures successes service",
-        scrape.served.map(|_| calls.calls().to_string()),
-        NO_CALLS,
+        "error-rate success-rate service",
+        scrape.served.map(|_| requests.requests().to_string()),
+        NO_REQUESTS,
     );
     let series = match scrape.served {
-        Some(series) if calls.calls() > 0 => series,
+        Some(series) if requests.requests() > 0 => series,
         _ => {
             let advice = "it needs a served call that is no probe";
             return vec![served, row("latency", "latency", None, advice)];
         }
     };
-    served.advice = format!("from {}. Most: {}", series.count, probes::busiest(calls));
+    served.advice = format!("from {}. Most: {}", series.count, probes::busiest(requests));
 
-    let routes = calls
+    let routes = requests
         .methods()
         .filter(|(route, _)| route.as_ref() != OTHER)
         .count();
 
     let all = scrape.since(&Scrape::default()).unwrap_or_default();
-    let micros: f64 = all.calls.rows().map(|row| row.sums.micros as f64).sum();
-    let mean = (micros > 0.0).then(|| format!("{:.1} ms", micros / 1e3 / calls.calls() as f64));
+    let micros: f64 = all.requests.rows().map(|row| row.sums.micros as f64).sum();
+    let mean =
+        (micros > 0.0).then(|| format!("{:.1} ms", micros / 1e3 / requests.requests() as f64));
 
     vec![
         served,
         row(
             "routes",
-            "failures successes latency",
+            "error-rate success-rate latency",
             (routes > 0).then(|| routes.to_string()),
             NO_ROUTES,
         ),
@@ -147,13 +148,13 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
         .map(Metric::Outgoing)
         .into_iter()
         .filter(|metric| value(*metric).is_some());
-    rows.extend(outgoing.map(|metric| known(metric, "outgoing-calls")));
+    rows.extend(outgoing.map(|metric| known(metric, "outbound-requests")));
     if rows.len() == 1 {
         let advice = "turn on the client metrics of Spring Boot, OpenTelemetry or gRPC, or name your own with --counter";
-        rows.push(row("outgoing calls", "outgoing-calls", None, advice));
+        rows.push(row("outgoing calls", "outbound-requests", None, advice));
     }
 
-    rows.extend(Metric::LEVELS.map(|metric| known(metric, "growth")));
+    rows.extend(Metric::LEVELS.map(|metric| known(metric, "resource-growth")));
 
     let named = counters.iter().enumerate();
     rows.extend(named.map(|(index, counter)| {

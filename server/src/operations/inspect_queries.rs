@@ -95,7 +95,7 @@ impl Operations {
         for inspected in join_all(inspections).await {
             match inspected.result() {
                 QueryResult::Failed => return Err(Status::failed_precondition(inspected.message)),
-                QueryResult::Empty | QueryResult::Unanswered => warnings.push(inspected.message),
+                QueryResult::Empty | QueryResult::TimedOut => warnings.push(inspected.message),
                 QueryResult::Usable | QueryResult::Unspecified => {}
             }
         }
@@ -131,7 +131,7 @@ impl Operations {
             ),
             // A rollout gives a query more time, so a timeout is no reason for a refusal.
             Err(_) => (
-                QueryResult::Unanswered,
+                QueryResult::TimedOut,
                 format!("was not checked, because Prometheus has not answered within {TIMEOUT:?}"),
             ),
         };

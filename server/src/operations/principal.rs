@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 use tracing::debug;
-use trimtab_registry::command::{Command, SteerRollout, Target, Teardown};
+use trimtab_registry::command::{Command, Target, Teardown, UpdateRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::{Missing, Rejection, RolloutRefusal};
@@ -36,7 +36,7 @@ impl Principal {
     /// The client that sent a request.
     pub(crate) fn from_extensions(extensions: &http::Extensions) -> Result<Principal, Status> {
         let client = ClientConnection::from_extensions(extensions)?;
-        let is_limited = client.deployed_services().is_some() || client.deploying_source.is_some();
+        let is_limited = client.deployed_services().is_some() || client.deployer_source.is_some();
         Ok(Principal {
             identity: client.proven()?,
             deployer: is_limited.then_some(client),
@@ -86,7 +86,7 @@ fn authorize(
     registry: &Registry,
     command: &mut Command,
 ) -> Result<(), Status> {
-    if deployer.deploying_source.is_some() && !is_for_sources(command) {
+    if deployer.deployer_source.is_some() && !is_for_sources(command) {
         let message = format!(
             "{} may only run rollouts, switches and teardowns",
             deployer.name()
@@ -122,7 +122,7 @@ fn authorize(
             .canaries
             .iter()
             .try_for_each(|canary| require_for_weights(&canary.service)),
-        Command::SteerRollout(request) => {
+        Command::UpdateRollout(request) => {
             // The newest rollout is checked even if it has ended, because an abort also takes back
             // such a rollout.
             let newest = registry.rollouts().of_service(&request.service).next();
@@ -195,7 +195,7 @@ fn is_for_sources(command: &Command) -> bool {
                 && shift.policy.is_none()
                 && shift.rules.is_none()
         }),
-        Command::StartRollout(_) | Command::SteerRollout(_) | Command::Teardown(_) => true,
+        Command::StartRollout(_) | Command::UpdateRollout(_) | Command::Teardown(_) => true,
         _ => false,
     }
 }
@@ -207,7 +207,7 @@ fn require_owner(
     name: &ServiceName,
     why: &str,
 ) -> Result<(), Status> {
-    let Some(source) = &client.deploying_source else {
+    let Some(source) = &client.deployer_source else {
         return client.require_deployer_of(name, why);
     };
 
@@ -239,7 +239,7 @@ fn require_owner(
 }
 
 /// Keeps a request from steering a rollout that starts after the check.
-fn pin_rollout(request: &mut SteerRollout, checked: Option<&Rollout>) -> Result<(), Status> {
+fn pin_rollout(request: &mut UpdateRollout, checked: Option<&Rollout>) -> Result<(), Status> {
     let refusal = match checked.map(|rollout| rollout.id) {
         Some(id) if request.expected_id.is_none_or(|expected| expected <= id) => {
             request.expected_id.get_or_insert(id);

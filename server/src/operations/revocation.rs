@@ -161,7 +161,7 @@ fn with_role(operations: &Operations, identities: Vec<Identity>) -> Result<Vec<I
         && let Some(identity) = others.first()
     {
         return Err(Status::failed_precondition(format!(
-            "no replica accepts a certificate of {identity} anyway. `trimtab auth callers` shows the identities of connected clients"
+            "no replica accepts a certificate of {identity} anyway. `trimtab auth clients` shows the identities of connected clients"
         )));
     }
     Ok(accepted)

@@ -121,7 +121,7 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
 async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<Decision> {
     let registry = operations.cluster.raft.registry();
     let services = match operations.monitor.analysis.lock().as_mut() {
-        Some(controller) => controller.tick(&registry, &operations.monitor.history_of_calls()),
+        Some(controller) => controller.tick(&registry, &operations.monitor.history_of_requests()),
         None => return Vec::new(),
     };
     if registry.rollouts().open().len() == 0 {

@@ -3,7 +3,7 @@
 use tonic::Status;
 use tracing::debug;
 use trimtab_proto::v1::{
-    self, StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest, SteerRolloutResponse,
+    self, StartRolloutRequest, StartRolloutResponse, UpdateRolloutRequest, UpdateRolloutResponse,
 };
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::{Outcome, Routed};
@@ -70,7 +70,7 @@ impl Operations {
         let forecast = Forecast::new(
             &self.cluster.raft.registry(),
             started,
-            &self.monitor.history_of_calls(),
+            &self.monitor.history_of_requests(),
             wall_clock::now_ms(),
         );
         let warnings = query_warnings.into_iter().chain(forecast.warnings);
@@ -94,19 +94,19 @@ impl Operations {
     }
 
     /// Pauses, resumes, promotes or aborts a rollout.
-    pub(crate) async fn steer_rollout(
+    pub(crate) async fn update_rollout(
         &self,
         client: Principal,
-        request: SteerRolloutRequest,
-    ) -> Result<SteerRolloutResponse, Status> {
+        request: UpdateRolloutRequest,
+    ) -> Result<UpdateRolloutResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::steer_rollout(request, client.identity(), wall_clock::now_ms())
+        let command = convert::update_rollout(request, client.identity(), wall_clock::now_ms())
             .map_err(from_invalid)?;
         debug!(service = %command.service, action = ?command.action, dry_run, "steering requested");
 
         let before = self.cluster.raft.registry();
         let outcome = self
-            .decide_for(&client, Command::SteerRollout(command), dry_run)
+            .decide_for(&client, Command::UpdateRollout(command), dry_run)
             .await?;
 
         let DescribedOutcome {
@@ -115,7 +115,7 @@ impl Operations {
             ..
         } = self.describe_outcome(outcome).await?;
         let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
-        Ok(SteerRolloutResponse {
+        Ok(UpdateRolloutResponse {
             rollout: Some(rollout),
             changes: routed(&outcome).1,
             warnings: advice::warnings(&outcome.warnings, warnings),

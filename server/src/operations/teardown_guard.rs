@@ -10,8 +10,8 @@ use trimtab_registry::printable::quoted;
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::wait_after_loss::Returned;
 
-/// Default for `TeardownRequest.quiet`.
-pub(crate) const QUIET_DEFAULT: Duration = Duration::from_secs(30);
+/// Default for `TeardownRequest.idle_for`.
+pub(crate) const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
 
 /// A link confirms a change within 20 seconds, also if a caller in its region hangs. One that has
 /// not done so after this time is cut off, and must not stop a release in this region.
@@ -29,7 +29,7 @@ pub(crate) struct TeardownCheck<'a> {
     /// The time since that route was set.
     pub(crate) route_age: Duration,
     /// Required time without calls to the group.
-    pub(crate) quiet: Duration,
+    pub(crate) idle_for: Duration,
     /// How long instances may continue for calls in flight. Zero: no call may be in flight.
     pub(crate) end_streams_after: Duration,
 }
@@ -91,7 +91,7 @@ impl TeardownCheck<'_> {
             )));
         }
 
-        let in_flight = calls_in_flight(&callers.in_flight(service, group));
+        let in_flight = requests_in_flight(&callers.in_flight(service, group));
         if let Some(in_flight) = &in_flight
             && self.end_streams_after.is_zero()
         {
@@ -110,13 +110,13 @@ impl TeardownCheck<'_> {
             )));
         }
         let load = load.of(service).groups.get(&Some(group.clone()));
-        if let Some(age) = load.and_then(|load| load.last_call_age)
-            && age < self.quiet
+        if let Some(age) = load.and_then(|load| load.last_request_age)
+            && age < self.idle_for
         {
             return Err(InUse::ForNow(format!(
-                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Wait for that, or use a shorter --quiet",
+                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Wait for that, or use a shorter --idle-for",
                 age.as_secs_f64(),
-                self.quiet.as_secs_f64(),
+                self.idle_for.as_secs_f64(),
             )));
         }
 
@@ -133,18 +133,18 @@ impl TeardownCheck<'_> {
 
 /// A text such as `12 calls in flight from 2 callers: "web-1" (8), "web-2" (4)`; `None` without
 /// calls in flight. The callers with the most calls come first.
-fn calls_in_flight(callers: &[(&str, u64)]) -> Option<String> {
+fn requests_in_flight(callers: &[(&str, u64)]) -> Option<String> {
     if callers.is_empty() {
         return None;
     }
 
     let total = callers
         .iter()
-        .fold(0, |sum: u64, (_, calls)| sum.saturating_add(*calls));
+        .fold(0, |sum: u64, (_, requests)| sum.saturating_add(*requests));
     let named: Vec<String> = callers
         .iter()
         .take(NAMED_MAX)
-        .map(|(name, calls)| format!("{} ({calls})", quoted(name)))
+        .map(|(name, requests)| format!("{} ({requests})", quoted(name)))
         .collect();
     let more = match callers.len().saturating_sub(NAMED_MAX) {
         0 => String::new(),
@@ -161,7 +161,7 @@ fn calls_in_flight(callers: &[(&str, u64)]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::internal::v1::CallsInFlight;
+    use trimtab_proto::internal::v1::RequestsInFlight;
 
     use super::*;
 
@@ -169,13 +169,13 @@ mod tests {
         let service = ServiceName::parse("catalog").expect("valid");
         let group = GroupName::parse("v1").expect("valid");
         let mut cluster = ClusterAcks::default();
-        for (name, calls) in callers {
-            let in_flight = CallsInFlight {
+        for (name, requests) in callers {
+            let in_flight = RequestsInFlight {
                 caller_id: format!("id-of-{name}"),
                 name: (*name).to_owned(),
                 service: service.to_string(),
                 group: group.to_string(),
-                calls: *calls,
+                requests: *requests,
             };
             cluster.add_in_flight(in_flight);
         }
@@ -184,7 +184,7 @@ mod tests {
             group: &group,
             route_revision: 7,
             route_age: Duration::ZERO,
-            quiet: QUIET_DEFAULT,
+            idle_for: IDLE_FOR_DEFAULT,
             end_streams_after: Duration::from_secs(end_streams_after),
         };
         guard

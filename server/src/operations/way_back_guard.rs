@@ -54,8 +54,10 @@ impl Operations {
         let status = self.monitor.describe(request).await?;
 
         Ok(status.alarms.into_iter().find(|alarm| match alarm.kind() {
-            AlarmKind::CallsFail => true,
-            AlarmKind::ReleaseFails | AlarmKind::ReleaseSlow => alarm.group == group.as_str(),
+            AlarmKind::HighErrorRate => true,
+            AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => {
+                alarm.group == group.as_str()
+            }
             _ => false,
         }))
     }

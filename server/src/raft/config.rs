@@ -40,7 +40,7 @@ pub struct ReplicaConfig {
     /// have passed.
     pub election_ticks: usize,
     /// Entries applied between two snapshots.
-    pub snapshot_every: u64,
+    pub snapshot_count: u64,
     /// Entries kept before a snapshot for followers that are a little behind.
     pub trailing_entries: u64,
 }
@@ -56,7 +56,7 @@ impl ReplicaConfig {
             tick_interval: TICK_INTERVAL,
             heartbeat_ticks: 2,
             election_ticks: ticks_in(DEFAULT_ELECTION_TIMEOUT),
-            snapshot_every: 10_000,
+            snapshot_count: 10_000,
             trailing_entries: 2_000,
         }
     }

@@ -45,7 +45,7 @@ pub struct Membership {
 pub struct Record {
     /// The change, as text.
     #[prost(string, tag = 1)]
-    pub what: String,
+    pub description: String,
     /// The person or program that the client named.
     #[prost(string, tag = 2)]
     pub actor: String,
@@ -66,7 +66,7 @@ impl Record {
         ClusterChange {
             revision,
             at_ms: self.at_ms,
-            what: self.what,
+            description: self.description,
             author: Author {
                 actor: Actor::parse(&self.actor).unwrap_or_default(),
                 identity: Identity::parse(&self.identity).unwrap_or_default(),

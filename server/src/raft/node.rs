@@ -72,7 +72,7 @@ pub struct Replica {
     follower_progress: FollowerProgress,
     /// When messages from the other members arrived last.
     peer_activity: PeerActivity,
-    snapshot_every: u64,
+    snapshot_count: u64,
     trailing_entries: u64,
     own_progress: OwnProgress,
     /// The newest hard state. A new commit index alone usually causes no write, so the commit index
@@ -151,7 +151,7 @@ impl Replica {
             divergence: Divergence::new(config.election_ticks),
             follower_progress: FollowerProgress::new(ticks_in(DEFAULT_ELECTION_TIMEOUT)),
             peer_activity: PeerActivity::new(config.election_ticks),
-            snapshot_every: config.snapshot_every.max(1),
+            snapshot_count: config.snapshot_count.max(1),
             trailing_entries: config.trailing_entries,
             own_progress: OwnProgress::default(),
             saved_commit: hard_state.commit,

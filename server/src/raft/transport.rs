@@ -123,7 +123,7 @@ struct Peer {
     /// The client that carries only the stream of Raft messages.
     raft: PeerClient<Channel>,
     /// The client for single requests.
-    calls: PeerClient<Channel>,
+    requests: PeerClient<Channel>,
     channel: Channel,
     /// Whether the peer failed to answer the last heartbeat or query.
     is_silent: Arc<AtomicBool>,
@@ -300,7 +300,7 @@ impl Peers {
             cluster_id: self.inner.local.cluster_id,
             ..request
         };
-        let mut client = peer.calls.clone();
+        let mut client = peer.requests.clone();
         let call = client.forward_keepalives(request);
         error::within(
             FORWARD_KEEPALIVES_TIMEOUT,
@@ -316,7 +316,7 @@ impl Peers {
         let peer = self.peer(id)?;
         let local = &self.inner.local;
         identify(
-            peer.calls,
+            peer.requests,
             id,
             &peer.contact.address,
             local.id,
@@ -376,7 +376,7 @@ impl Inner {
             id,
             contact,
             raft: client(channel_on(&self.raft_runtime)),
-            calls: client(channel.clone()),
+            requests: client(channel.clone()),
             channel,
             is_silent: Arc::default(),
         })

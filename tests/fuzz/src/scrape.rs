@@ -22,13 +22,17 @@ fn run(input: &[u8]) -> Option<()> {
     let whole = parse(input, usize::MAX)?;
     let parts = parse(input, 7).expect("the same input");
     assert_eq!(
-        (&whole.calls, &whole.metrics),
-        (&parts.calls, &parts.metrics)
+        (&whole.requests, &whole.metrics),
+        (&parts.requests, &parts.metrics)
     );
-    assert!(whole.calls.methods().len() <= 2 * ROUTES_MAX + 1);
+    assert!(whole.requests.methods().len() <= 2 * ROUTES_MAX + 1);
     assert!(whole.metrics.values().all(|value| value.is_finite()));
     assert_eq!(
-        whole.since(&parts).expect("no counter falls").calls.calls(),
+        whole
+            .since(&parts)
+            .expect("no counter falls")
+            .requests
+            .requests(),
         0
     );
     let _any = parse(&input[..input.len() / 2], usize::MAX).map(|half| whole.since(&half));

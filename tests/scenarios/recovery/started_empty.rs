@@ -132,7 +132,7 @@ async fn report_route_of_v1(cluster: &Cluster) {
             cluster_id: 7,
             revision: 900,
             route: Some(route),
-            told_ago: Some(prost_types::Duration {
+            age: Some(prost_types::Duration {
                 seconds: 3_600,
                 nanos: 0,
             }),

@@ -236,7 +236,7 @@ fn register(registry: &Registry, group: &str, is_ready: bool) -> Register {
 }
 
 fn steer(action: rollout::Action, change: Change) -> Command {
-    Command::SteerRollout(SteerRollout {
+    Command::UpdateRollout(UpdateRollout {
         service: service(),
         action,
         expected_id: None,

@@ -47,7 +47,7 @@ struct Polling {
 
 impl Host {
     /// Adds a report of a caller to the totals.
-    pub(crate) fn count_calls(&self, loads: Vec<(Subject, Load)>) {
+    pub(crate) fn count_requests(&self, loads: Vec<(Subject, Load)>) {
         self.reports.report(self.uptime(), None, loads);
     }
 

@@ -304,11 +304,11 @@ impl Host {
         let origin = ReplicaInfo {
             replica: self.id(),
             cluster: cluster_id(&self.setup.founders),
-            new_for: self.new_for(),
+            warmup_remaining: self.warmup_remaining(),
             is_current: self.engine.registry().borrow().applied() == newest,
             ..ReplicaInfo::default()
         };
-        let client = Arc::new(ClientConnection::plain_text(([127, 0, 0, 1], 1).into()));
+        let client = Arc::new(ClientConnection::plaintext(([127, 0, 0, 1], 1).into()));
         let watching = WatchStream::new(
             origin,
             client,
@@ -323,7 +323,7 @@ impl Host {
 
     /// How long the registry still counts as new, as in `grpc::context`. Only the process that
     /// founded the registry knows it.
-    fn new_for(&self) -> Option<Duration> {
+    fn warmup_remaining(&self) -> Option<Duration> {
         let left = NEW_FOR.checked_sub(self.uptime())?;
         (self.has_founded && !left.is_zero()).then_some(left)
     }

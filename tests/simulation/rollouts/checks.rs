@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use prost::Message as _;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_proto::v1::SignalAnswer;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::command::{Command, MoveRollout, Undo};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::name::GroupName;
@@ -15,7 +15,7 @@ use trimtab_registry::rollout::{Action, Canary, Cause, Move, Rollout, State};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
 
-use super::{Release, calls_per_report};
+use super::{Release, requests_per_report};
 use crate::counts::Counts;
 use crate::world::DRIFT_MAX;
 
@@ -25,7 +25,7 @@ pub(crate) struct RolloutLedger {
     /// The share of failed calls of each release. The default is 0.
     pub(super) failing_percent: BTreeMap<Release, u64>,
     /// All calls that were reported to any replica.
-    pub(super) calls: BTreeMap<Release, Made>,
+    pub(super) requests: BTreeMap<Release, Made>,
     /// Whether services get worse and callers fall silent. The operator then only ends pauses.
     pub(crate) has_incidents: bool,
     pub(super) outage_until: u64,
@@ -51,7 +51,7 @@ pub(super) struct Made {
 #[derive(Debug)]
 struct CurrentStep {
     since: u64,
-    calls_before: BTreeMap<Release, Made>,
+    requests_before: BTreeMap<Release, Made>,
     /// The highest progress of the rollout so far.
     highest: usize,
     was_paused: bool,
@@ -73,7 +73,7 @@ fn restarts(canary: &Canary) -> usize {
 /// 0 before the first step. It grows by one with each step, and with the end of the last one.
 fn progress(rollout: &Rollout) -> usize {
     match rollout.state {
-        State::Done => rollout.plan.steps.len() + 1,
+        State::Completed => rollout.plan.steps.len() + 1,
         _ => rollout.step.map_or(0, |step| step as usize + 1),
     }
 }
@@ -93,14 +93,14 @@ impl RolloutLedger {
     }
 
     /// Records the calls that each canary misses in a report that follows the weights of `known`.
-    pub(super) fn note_missed_calls(&mut self, known: &Registry, newest: &Registry) {
+    pub(super) fn note_missed_requests(&mut self, known: &Registry, newest: &Registry) {
         let rollouts = newest.rollouts().open();
         for canary in rollouts.flat_map(|rollout| &rollout.canaries) {
             let missed = newest
                 .canary_weight(canary)
                 .saturating_sub(known.canary_weight(canary));
-            let made = self.calls.entry(release(canary, &canary.group));
-            made.or_default().missed += calls_per_report(missed);
+            let made = self.requests.entry(release(canary, &canary.group));
+            made.or_default().missed += requests_per_report(missed);
         }
     }
 
@@ -109,11 +109,11 @@ impl RolloutLedger {
     ///
     /// The judge compares the ratio of the canary's calls to those of its controls. So "many" is a
     /// tenth of the smaller share, which is that of the controls above 50%.
-    fn misses_calls(&self, canary: &Canary, step: &CurrentStep) -> bool {
+    fn misses_requests(&self, canary: &Canary, step: &CurrentStep) -> bool {
         let in_step = |group, count: fn(&Made) -> u64| {
             let release = release(canary, group);
-            let before = step.calls_before.get(&release).map_or(0, count);
-            self.calls.get(&release).map_or(0, count) - before
+            let before = step.requests_before.get(&release).map_or(0, count);
+            self.requests.get(&release).map_or(0, count) - before
         };
         let served = |group| in_step(group, |made| made.all);
 
@@ -196,7 +196,7 @@ impl RolloutLedger {
                     self.canary_failing(canary) > 0
                         || !self.has_healthy_controls(canary)
                         || restarts(canary) >= 3
-                        || self.misses_calls(canary, step)
+                        || self.misses_requests(canary, step)
                 });
                 ensure(
                     fails || self.outage_until > 0,
@@ -245,14 +245,14 @@ impl RolloutLedger {
         )?;
         let judged_time = u64::from(checkpoint.intervals * old.plan.step_seconds) * 1_000;
         ensure(judged_time <= elapsed, "time was judged twice")?;
-        let before = &self.steps[&old.id].calls_before;
+        let before = &self.steps[&old.id].requests_before;
         for (canary, service) in old.canaries.iter().zip(&checkpoint.services) {
             let made = |group, of: fn(&Made) -> u64| {
                 let release = release(canary, group);
-                self.calls.get(&release).map_or(0, of) - before.get(&release).map_or(0, of)
+                self.requests.get(&release).map_or(0, of) - before.get(&release).map_or(0, of)
             };
             let analysis = service.analysis.clone().unwrap_or_default();
-            let judged = [analysis.canary_calls, analysis.control_calls];
+            let judged = [analysis.canary_requests, analysis.control_requests];
             if asked.to == Move::Advance && old.step.is_some() {
                 ensure(judged != [0, 0], "a step passed in silence")?;
                 let has_seen_failures = judged[0] > made(&canary.group, |made| made.healthy);
@@ -285,7 +285,7 @@ impl RolloutLedger {
                     self.rolled_back.remove(&release(canary, &canary.group));
                 }
             }
-            Command::SteerRollout(asked) if asked.action == Action::Abort => {
+            Command::UpdateRollout(asked) if asked.action == Action::Abort => {
                 let state = now.rollouts().of_service(&asked.service).next();
                 let state = state.map(|rollout| rollout.state);
                 ensure(state == Some(State::RolledBack), "an abort had no effect")?;
@@ -338,8 +338,8 @@ impl RolloutLedger {
                 let highest = self.steps.get(&new.id).map_or(0, |step| step.highest);
                 highest.saturating_sub(old.map_or(0, progress))
             }
-            Command::SteerRollout(asked) if asked.action == Action::Promote => 1,
-            Command::SteerRollout(asked) if asked.action == Action::PromoteAll => usize::MAX,
+            Command::UpdateRollout(asked) if asked.action == Action::Promote => 1,
+            Command::UpdateRollout(asked) if asked.action == Action::PromoteAll => usize::MAX,
             _ => 0,
         };
         let (from, to) = (old.map_or(0, progress), progress(new));
@@ -349,7 +349,7 @@ impl RolloutLedger {
         // rollback always goes to the first step.
         let lowest = match old {
             _ if tries_rollback => 1,
-            Some(old) if steps_back && old.state == State::Done => from - 1,
+            Some(old) if steps_back && old.state == State::Completed => from - 1,
             Some(old) if steps_back && old.has_shipped => old.plan.bake_step() as usize + 1,
             _ if steps_back => 1,
             _ => from,
@@ -367,7 +367,7 @@ impl RolloutLedger {
                     .get(&new.id)
                     .map_or(0, |step| step.highest)
                     .max(to),
-                calls_before: self.calls.clone(),
+                requests_before: self.requests.clone(),
                 was_paused: false,
             };
             self.steps.insert(new.id, step);
@@ -382,7 +382,7 @@ impl RolloutLedger {
         for canary in &new.canaries {
             let has_all = now.canary_weight(canary) == WHOLE;
             ensure(
-                has_all || new.state != State::Done,
+                has_all || new.state != State::Completed,
                 "done without all calls",
             )?;
             // One entry can replace a rollout with another one of the same canary.
@@ -427,7 +427,7 @@ fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Re
     let is_control_worse = verdicts().any(|verdict| !verdict.control_problem.is_empty());
     let mut signals = verdicts().flat_map(|verdict| &verdict.signals);
     let is_canary_worse =
-        signals.any(|signal| signal.answer() == SignalAnswer::Worse && signal.name != "service");
+        signals.any(|signal| signal.verdict() == SignalVerdict::Fail && signal.name != "service");
     match asked.to {
         Move::StepBack | Move::RollBack | Move::TryRollBack => {
             ensure(!is_control_worse, "a worse control got calls")
@@ -469,7 +469,7 @@ fn is_way_back_blocked(
 
     registry.check_roll_back(rollout).is_err()
         || (is_above_bake && registry.check_step_back(rollout).is_err())
-        || (needs_step_back && checkpoint.is_way_back_broken)
+        || (needs_step_back && checkpoint.is_rollback_unsafe)
 }
 
 /// The minimum time of the current step, as `RolloutPlan` documents it.

@@ -2,7 +2,7 @@
 
 use trimtab_registry::command::{
     Change, Command, NewCanary, Rollback, RollbackTarget, ServiceShift, Shift, StartRollout,
-    SteerRollout, Target, Undo,
+    Target, Undo, UpdateRollout,
 };
 use trimtab_registry::rollout::{Action, Plan, State};
 use trimtab_registry::rule::{Condition, Rule, Rules};
@@ -55,7 +55,7 @@ impl World {
             ..Change::default()
         };
         let steer = |action| {
-            Command::SteerRollout(SteerRollout {
+            Command::UpdateRollout(UpdateRollout {
                 service: service.clone(),
                 action,
                 expected_id: None,

@@ -34,7 +34,7 @@ def seconds(timestamp):
 
 
 def is_shipped(stage, limit):
-    stage.reaches(["done"], limit)
+    stage.reaches(["completed"], limit)
     require(stage.weights() == {NEW: ALL}, "the new release does not have all calls")
 
 
@@ -73,7 +73,7 @@ def dead(fault, stage):
     stage.start()
     rolled_back_at = is_rolled_back(stage, 5 * MINUTE)
     time.sleep(CALLER_DEADLINE)
-    took = rolled_back_at - stage.first_new_call
+    took = rolled_back_at - stage.first_new_request
     require(took <= 60 and stage.failed < 60, f"rolled back {took:.0f} s after its first call")
     return f"rolled back {took:.0f} s after its first call"
 
@@ -186,7 +186,7 @@ def kills(stage):
     kill_in("held")
     stage.plant("", "first", NEW)
     is_shipped(stage, 8 * MINUTE)
-    kill_in("done")
+    kill_in("completed")
 
     history = sorted(registry.json(f"history {stage.service}"), key=lambda change: change["revision"])
     moves = [change for change in history if change["before"]]
@@ -206,7 +206,7 @@ def kills(stage):
 def by_hand(stage):
     def take_back_in(state, flags, then=None):
         # A rollout that is done cannot be aborted.
-        for command in ["rollback"] if state == "done" else ["rollback", "rollout abort"]:
+        for command in ["rollback"] if state == "completed" else ["rollback", "rollout abort"]:
             stage.start(f"--retry {flags}")
             if then:
                 stage.must(f"rollout {then} {stage.service}")
@@ -223,7 +223,7 @@ def by_hand(stage):
     stage.serve(NEW, instances=9)
     take_back_in("progressing", "")
     take_back_in("paused", "", "pause")
-    take_back_in("done", "", "promote --all")
+    take_back_in("completed", "", "promote --all")
     require(stage.failed == 0, "calls failed")
 
     stage.start(f"--retry {SHORT} --pause-at 25%")
@@ -318,7 +318,7 @@ def ejection_in_outage(stage):
     stage.serve(OLD, instances=2)
     stage.serve(NEW, instances=2)
     # So an ejection is certain, and lasts for the whole outage.
-    stage.must(f"policy {stage.service} --eject-after 2 --ejection 2m --no-wait")
+    stage.must(f"policy {stage.service} --eject-after 2 --ejection-time 2m --no-wait")
     stage.call("envoy")
 
     def outage(length):
@@ -327,7 +327,7 @@ def ejection_in_outage(stage):
         for _ in range(length // 5):
             alarms = until("the status", 10, lambda: stage.registry.json(f"status {stage.service}"))["alarms"]
             kinds = {alarm["kind"] for alarm in alarms}
-            require("calls_fail" in kinds and "instance_fails" not in kinds, f"the alarms are {alarms}")
+            require("high_error_rate" in kinds and "instance_high_error_rate" not in kinds, f"the alarms are {alarms}")
             time.sleep(5)
         stage.plant("", OLD, NEW)
 

@@ -77,5 +77,5 @@ def random_names(stage):
     require(all(new < old + 5 for old, new in zip(before, after)), f"the memory has grown: {numbers}")
     signals = stage.reaches(["progressing"], MINUTE)["targets"][0]["analysis"]["signals"]
     [signal] = (signal for signal in signals if signal["name"] == "responses")
-    require(signal["answer"] == "passes", f"the signal is {signal}")
+    require(signal["verdict"] == "pass", f"the signal is {signal}")
     return f"Envoy and the replicas went from {numbers}; {signal['message']}"

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[3]
 CLIENTS = ROOT / "target/clients/python/bin"
 PYTHON_CALLER = ROOT / "tests/system/interop/callers/caller.py"
 OLD, NEW = "v41", "v42"
-ENDS = ("done", "rolled_back", "taken_over")
+ENDS = ("completed", "rolled_back", "taken_over")
 
 
 class Failed(Exception):
@@ -134,7 +134,7 @@ class Stage:
     def __init__(self, service, registry, processes):
         self.service, self.registry, self.processes = service, registry, processes
         self.servers, self.ready, self.envoy = {}, {OLD: 0, NEW: 0}, None
-        self.calls, self.failed, self.first_new_call, self.started = 0, 0, None, None
+        self.calls, self.failed, self.first_new_request, self.started = 0, 0, None, None
 
     def must(self, line):
         code, output = self.registry.run(line)
@@ -197,7 +197,7 @@ class Stage:
                 self.failed += 1
             # A call without a release has hung.
             if call["release"] != OLD:
-                self.first_new_call = min(self.first_new_call or call["began"], call["began"])
+                self.first_new_request = min(self.first_new_request or call["started_at"], call["started_at"])
 
     def start(self, flags=""):
         self.started = time.time()

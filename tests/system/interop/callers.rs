@@ -16,8 +16,8 @@ use std::path::Path;
 pub(crate) use crate::callers::edge::Edge;
 use trimtab_tests::registry::Registry;
 
-use crate::calls::Calls;
 use crate::installs::Installs;
+use crate::requests::Requests;
 use crate::table::Column;
 
 /// Calls per second of each kind of caller. All kinds together must leave time on 2 cores.
@@ -51,7 +51,7 @@ pub(crate) enum Kind {
 /// Running callers of one kind. They stop when this is dropped.
 pub(crate) struct Caller {
     pub(crate) kind: Kind,
-    pub(crate) calls: Calls,
+    pub(crate) requests: Requests,
     _running: Vec<Box<dyn Send + Sync>>,
 }
 
@@ -101,27 +101,31 @@ impl fmt::Display for Kind {
 
 impl Caller {
     pub(crate) fn start(kind: Kind, ground: &Ground<'_>) -> Self {
-        let calls = Calls::default();
+        let requests = Requests::default();
         let running: Vec<Box<dyn Send + Sync>> = match kind {
-            Kind::Crate => vec![Box::new(ours::start(&ground.registry.endpoints(), &calls))],
-            Kind::Grpcio => vec![Box::new(program::grpcio(ground, &calls))],
+            Kind::Crate => vec![Box::new(ours::start(
+                &ground.registry.endpoints(),
+                &requests,
+            ))],
+            Kind::Grpcio => vec![Box::new(program::grpcio(ground, &requests))],
             Kind::GrpcioWithKeepalive => {
-                vec![Box::new(program::grpcio_with_keepalive(ground, &calls))]
+                vec![Box::new(program::grpcio_with_keepalive(ground, &requests))]
             }
-            Kind::GrpcJs => vec![Box::new(program::grpc_js(ground, GRPC_JS_XDS, &calls))],
-            Kind::GrpcGo | Kind::GrpcJava => vec![Box::new(steady::start(kind, ground, &calls))],
+            Kind::GrpcJs => vec![Box::new(program::grpc_js(ground, GRPC_JS_XDS, &requests))],
+            Kind::GrpcGo | Kind::GrpcJava => vec![Box::new(steady::start(kind, ground, &requests))],
             Kind::Envoy => {
                 let edge = Edge::start(ground, "edge");
                 // Each protocol gets half of the calls.
-                let http = program::python(ground, "edge-http", &edge.http(), RATE / 2, &calls);
-                let grpc = program::python(ground, "edge-grpc", edge.address(), RATE / 2, &calls);
+                let http = program::python(ground, "edge-http", &edge.http(), RATE / 2, &requests);
+                let grpc =
+                    program::python(ground, "edge-grpc", edge.address(), RATE / 2, &requests);
                 vec![Box::new(http), Box::new(grpc), Box::new(edge)]
             }
-            Kind::Dns => vec![Box::new(dns::start(ground, &calls))],
+            Kind::Dns => vec![Box::new(dns::start(ground, &requests))],
         };
         Caller {
             kind,
-            calls,
+            requests,
             _running: running,
         }
     }

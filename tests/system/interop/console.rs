@@ -123,7 +123,7 @@ impl Console {
             service: SERVICE.to_owned(),
             group: group.to_owned(),
             predecessors: false,
-            quiet: Some(Duration::ZERO),
+            idle_for: Some(Duration::ZERO),
             end_streams_after: None,
             ignore_alarms: false,
             expected_route_revision: None,

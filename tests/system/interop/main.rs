@@ -18,11 +18,11 @@
 
 mod binomial_test;
 mod callers;
-mod calls;
 mod console;
 mod installs;
 mod instances;
 mod page;
+mod requests;
 mod runner;
 mod scenarios;
 mod scripted;

@@ -1,4 +1,4 @@
-// A web server with the responses of tests/vectors/traits.json, and with streams and a huge body.
+// A web server with the responses of tests/vectors/response_features.json, and with streams and a huge body.
 //
 //   node responses.js control|canary HOST:PORT
 //
@@ -6,7 +6,7 @@
 
 const http = require("node:http");
 const { Readable } = require("node:stream");
-const { cases } = require("../../../tests/vectors/traits.json");
+const { cases } = require("../../../tests/vectors/response_features.json");
 
 const [release, address] = process.argv.slice(2);
 const [host, port] = address.split(":");

@@ -17,13 +17,13 @@ mod protos;
 mod proxy_loop;
 mod public_edge;
 mod queries;
-mod quiet_call;
+mod quiet_request;
 mod refusal;
 mod regions;
 mod reports;
+mod response_features;
 mod rules;
 mod sticky;
-mod traits;
 mod tutorials;
 mod verdicts;
 mod without_quorum;
@@ -88,11 +88,11 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     },
     Scenario {
         name: "call_quiet_for_25_s_to_plain_grpc_server_is_answered",
-        play: quiet_call::play,
+        play: quiet_request::play,
     },
     Scenario {
         name: "edge_and_crate_report_traits_alike_and_change_no_response",
-        play: traits::play,
+        play: response_features::play,
     },
     Scenario {
         name: "rollout_judges_release_by_a_query_to_prometheus",
@@ -116,7 +116,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     },
     Scenario {
         name: "client_below_run_makes_its_first_call_without_the_registry",
-        play: below_run::first_call_without_registry,
+        play: below_run::first_request_without_registry,
     },
     Scenario {
         name: "client_below_run_needs_no_bootstrap_with_tls",

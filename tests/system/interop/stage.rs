@@ -9,10 +9,10 @@ use trimtab_tests::registry::Registry;
 
 use crate::TRIMTAB;
 use crate::callers::{Caller, Ground, Kind};
-use crate::calls::{Call, now};
 use crate::console::Console;
 use crate::installs::Installs;
 use crate::instances::Instances;
+use crate::requests::{Call, now};
 
 /// A caller has applied a change when its newest calls are all as expected. This is the number of
 /// these calls.
@@ -80,8 +80,8 @@ impl Stage {
         for caller in &started {
             let kind = caller.kind;
             let what = format!("the first calls of {kind}");
-            let calls = wait_until(&what, || caller.calls.newest(50, 0.0));
-            let failure = calls.iter().find_map(|call| call.error.as_ref());
+            let requests = wait_until(&what, || caller.requests.newest(50, 0.0));
+            let failure = requests.iter().find_map(|call| call.error.as_ref());
             assert!(failure.is_none(), "{kind}: {failure:?}");
         }
         self.callers.extend(started);
@@ -102,16 +102,18 @@ impl Stage {
         is_wanted: impl Fn(&Call) -> bool,
     ) -> f64 {
         wait_until(&format!("{} {what}", caller.kind), || {
-            let newest = caller.calls.newest(TURNED, since)?;
+            let newest = caller.requests.newest(TURNED, since)?;
             newest.iter().all(&is_wanted).then_some(())
         });
-        let calls = caller.calls.since(since);
-        let others = calls.iter().filter(|call| !is_wanted(call));
-        others.map(|call| call.began - since).fold(0.0, f64::max)
+        let requests = caller.requests.since(since);
+        let others = requests.iter().filter(|call| !is_wanted(call));
+        others
+            .map(|call| call.started_at - since)
+            .fold(0.0, f64::max)
     }
 }
 
-/// The time in 0.3 seconds, in the unit of [`Call::began`]. Until then, callers have applied the
+/// The time in 0.3 seconds, in the unit of [`Call::started_at`]. Until then, callers have applied the
 /// changes that they acknowledged: a client may send its ack shortly before it applies a change.
 pub(crate) fn soon() -> f64 {
     now() + 0.3

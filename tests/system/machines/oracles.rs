@@ -1,6 +1,6 @@
 //! Checks that the recorded events of a scenario violate no guarantee.
 
-mod calls;
+mod requests;
 mod routes;
 mod views;
 
@@ -46,7 +46,7 @@ pub(crate) struct History {
 /// The number of checked events of each kind.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Counts {
-    pub(crate) calls: usize,
+    pub(crate) requests: usize,
     pub(crate) changes: usize,
     pub(crate) unanswered: usize,
     pub(crate) not_done: usize,
@@ -80,7 +80,7 @@ fn look(history: &History) -> (Broken, Counts) {
     let mut counts = Counts::default();
     order(history, &mut broken, &mut counts);
     routes::check(history, &mut broken);
-    calls::check(history, &mut broken, &mut counts);
+    requests::check(history, &mut broken, &mut counts);
     views::check(history, &mut broken, &mut counts);
     (broken, counts)
 }
@@ -157,7 +157,7 @@ impl fmt::Display for Counts {
         write!(
             f,
             "{} calls, {} changes ({} unanswered, {} not done), {} route reads, {} confirmations, {} views, {} reads",
-            self.calls,
+            self.requests,
             self.changes,
             self.unanswered,
             self.not_done,

@@ -24,7 +24,7 @@ const HTTP_PORT: u16 = 7090;
 
 /// The number of log entries between two snapshots. It is small, so that a replica receives a
 /// snapshot after an outage.
-const SNAPSHOT_EVERY: &str = "50";
+const SNAPSHOT_COUNT: &str = "50";
 
 /// Mounts a tmpfs over the data directory, then runs a command. Arguments: the size, the data
 /// directory, the command. Only this process sees the tmpfs, and the tmpfs disappears when the
@@ -116,7 +116,7 @@ impl Replicas {
         };
         clear_settings(&mut command);
         let hold = format!("{}ms", self.mass_expiry_hold.as_millis());
-        let flags = ["--snapshot-every", SNAPSHOT_EVERY, "--mass-expiry-hold"];
+        let flags = ["--snapshot-count", SNAPSHOT_COUNT, "--mass-expiry-hold"];
         let http = http_address(network, id);
         let flags = [&flags[..], &[&hold, "--http", &http]].concat();
         self.registry.launch_with(id, command, &flags);

@@ -32,7 +32,7 @@ pub(crate) struct Replicas {
 impl Replicas {
     /// Starts all replicas with the same program.
     pub(crate) async fn start(program: &Path) -> Self {
-        let harness = Harness::replicas(3).flags(&["--snapshot-every", ENTRIES_PER_SNAPSHOT]);
+        let harness = Harness::replicas(3).flags(&["--snapshot-count", ENTRIES_PER_SNAPSHOT]);
         let registry = block_in_place(|| harness.spawn(program));
         Self { registry }
     }

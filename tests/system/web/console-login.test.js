@@ -31,7 +31,7 @@ async function startProvider(address, callback) {
 }
 
 before(async () => {
-  const flags = [...block('flags').trim().split('\n'), '--audit=audit.json', '--cluster-name=production-eu',
+  const flags = [...block('flags').trim().split('\n'), '--audit-log=audit.json', '--cluster-name=production-eu',
     '--console-link=Dashboard=https://charts.example/{service}', '--console-link=Logs=https://logs.example/{instance}'];
   [registry, browser] = await Promise.all([Registry.start({ tls: true, flags, start: false }), launchBrowser()]);
   // nginx verifies the name `trimtab`, which the command adds to the certificate of each replica.
@@ -111,8 +111,8 @@ test('only a proxy can name a user, and it must name one with a role', async (t)
   await (await logIn(t, 'eve')).getByText(/user\/eve.* has no role/).waitFor();
   const session = (directory, headers) =>
     request(`${registry.replicas[0].url}/api/v1/session`, { ...tlsOptions(registry, directory), headers });
-  assert.equal((await session(certificate, FORGED)).body.may_change, true);
-  assert.equal((await session(await registry.certificate('reader/a'), FORGED)).body.may_change, false);
+  assert.equal((await session(certificate, FORGED)).body.can_write, true);
+  assert.equal((await session(await registry.certificate('reader/a'), FORGED)).body.can_write, false);
   for (const user of [[], '', ['root', 'ann'], 'ann via another']) {
     assert.equal((await session(certificate, { ...FORGED, 'trimtab-user': user })).status, 403);
   }

@@ -73,7 +73,7 @@ function routesOf(description) {
 
 before(async () => {
   [strict, lenient] = await Promise.all([
-    start('--http-hosts', 'registry.example', '--audit', 'audit.json'),
+    start('--http-hosts', 'registry.example', '--audit-log', 'audit.json'),
     start('--allow-anonymous'),
   ]);
   const reader = await strict.certificate('reader/ann');

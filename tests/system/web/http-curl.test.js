@@ -15,7 +15,7 @@ describe('the examples of the page', { concurrency: true }, () => {
   let registry, certificate;
 
   before(async () => {
-    registry = await Registry.start({ tls: true, flags: ['--audit', 'audit.json'] });
+    registry = await Registry.start({ tls: true, flags: ['--audit-log', 'audit.json'] });
     certificate = await registry.certificate('operator/deploy');
     writeFileSync(join(registry.directory, 'api.sh'), functions);
     writeFileSync(join(registry.directory, 'ship'), ship);
@@ -53,7 +53,7 @@ describe('the examples of the page', { concurrency: true }, () => {
     assert.deepEqual(await outcome('good'), { weights: { v42: 10_000 }, oldReady: 3 });
     assert.ok((await registry.cli('rollout', 'status', 'good')).rollout.teardown_in_ms > 20 * 60_000);
 
-    await sh(0, '-euc', `. ./api.sh; within 50 api services/good/teardown --json '{"group": "v41", "quiet_ms": 1000, "reason": "replaced by v42"}'`);
+    await sh(0, '-euc', `. ./api.sh; within 50 api services/good/teardown --json '{"group": "v41", "idle_for_ms": 1000, "reason": "replaced by v42"}'`);
     const teardown = (await registry.cli('history', 'good')).find(({ kind }) => kind === 'teardown');
     assert.match(teardown.identity, OPERATOR);
     assert.equal(teardown.reason, 'replaced by v42');

@@ -22,8 +22,8 @@ export async function registerServices(replica, count) {
   try {
     while (requests.length > 0) {
       const { results } = await promisify(client.registerBatch).call(client, { requests: requests.splice(0, BATCH) });
-      const refused = results.find((result) => result.refused);
-      if (refused) throw new Error(refused.refused.message);
+      const refused = results.find((result) => result.rejected);
+      if (refused) throw new Error(refused.rejected.message);
     }
   } finally {
     client.close();

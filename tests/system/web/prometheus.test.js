@@ -87,13 +87,13 @@ describe('a Prometheus with the example configuration', () => {
   });
 
   test('has one alert for the alarm that three replicas report', async () => {
-    await data('count(trimtab_service_alarms{service="pay",kind="calls_fail"}) == 3');
-    const alerts = await data('ALERTS{alertname="TrimtabServiceHasAlarm",kind="calls_fail"}');
+    await data('count(trimtab_service_alarms{service="pay",kind="high_error_rate"}) == 3');
+    const alerts = await data('ALERTS{alertname="TrimtabServiceAlarm",kind="high_error_rate"}');
     assert.deepEqual(alerts.map(({ metric }) => [metric.service, metric.severity]), [['pay', 'critical']]);
   });
 
   test('gets the calls of one caller from only one replica', async () => {
-    await data('count(sum by (instance) (rate(trimtab_group_calls_total{service="pay"}[5s])) > 0) == 1');
+    await data('count(sum by (instance) (rate(trimtab_group_requests_total{service="pay"}[5s])) > 0) == 1');
   });
 
   test('has data for each query of the dashboard', async (t) => {
@@ -106,7 +106,7 @@ describe('a Prometheus with the example configuration', () => {
       await until(query, async () => (await values()).includes(variables[name]));
     }
     // A rate needs an increase after the first scrape.
-    await data('count(trimtab_leads) == 3');
+    await data('count(trimtab_is_leader) == 3');
     for (const { url } of registry.replicas) await request(`${url}/metrics`, tlsOptions(registry));
     await registry.cli('instance', 'capacity', 'pay', 'v1-1', '90');
     const queries = [...panels.flatMap(({ targets = [] }) => targets), ...annotations.list].map(({ expr }) => expr);
@@ -116,7 +116,7 @@ describe('a Prometheus with the example configuration', () => {
     await t.test('and the rules see a replica that has lost its leader', async () => {
       await Promise.all(registry.replicas.slice(1).map((replica) => replica.kill()));
       await data('trimtab_alarms{kind="no_leader"}');
-      await data('ALERTS{alertname="TrimtabHasNoLeader"}');
+      await data('ALERTS{alertname="TrimtabNoLeader"}');
       for (const query of queries.filter(isOfRegistryAlarms)) await data(filled(query));
     });
   });
@@ -129,7 +129,7 @@ describe('a Prometheus with the example configuration', () => {
     const rows = () => read(path).match(/^\| `.*/gm);
     const served = metricRows(text);
     // These need a DNS query, and a recent Linux.
-    const optional = ['trimtab_dns_answers_total', 'process_open_fds', 'process_resident_memory_bytes'];
+    const optional = ['trimtab_dns_responses_total', 'process_open_fds', 'process_resident_memory_bytes'];
     const known = [...names(text, /^# TYPE (\w+)/gm), ...optional];
     // Only a series shows the labels. So a metric without one keeps its row.
     const absent = [...new Set(known)].filter((name) => !served.some((row) => row.includes(`\`${name}\``)))

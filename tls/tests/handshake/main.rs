@@ -27,7 +27,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const STRICT: AcceptOptions = AcceptOptions {
     protocols: &["h2"],
     allow_anonymous: false,
-    allow_plain_text: false,
+    allow_plaintext: false,
 };
 
 struct Certificates {
@@ -296,12 +296,12 @@ async fn refused_client_is_remembered_until_it_has_a_new_certificate_or_is_revok
 }
 
 #[tokio::test]
-async fn plain_text_is_accepted_only_if_allowed() {
+async fn plaintext_is_accepted_only_if_allowed() {
     let certificates = Certificates::new();
     let server = certificates.load("replica/1");
-    for allow_plain_text in [false, true] {
+    for allow_plaintext in [false, true] {
         let options = AcceptOptions {
-            allow_plain_text,
+            allow_plaintext,
             ..STRICT
         };
         let (address, served) = serve(server.clone(), options).await;
@@ -310,9 +310,9 @@ async fn plain_text_is_accepted_only_if_allowed() {
         let mut answer = vec![0; 256];
         let length = stream.read(&mut answer).await.expect("an answer");
         drop(stream);
-        assert_eq!(served.await.expect("no panic").is_ok(), allow_plain_text);
+        assert_eq!(served.await.expect("no panic").is_ok(), allow_plaintext);
         let hint = String::from_utf8_lossy(&answer[..length]).contains("needs TLS");
-        assert_eq!(hint, !allow_plain_text);
+        assert_eq!(hint, !allow_plaintext);
     }
 }
 

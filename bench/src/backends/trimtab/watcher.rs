@@ -67,7 +67,7 @@ pub(super) async fn open(
     };
     let subscribe = Subscribe {
         service: service.to_owned(),
-        takes_deltas: true,
+        accepts_deltas: true,
         ..Subscribe::default()
     };
     send(&requests, Ask::Hello(hello)).await?;

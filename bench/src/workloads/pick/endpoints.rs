@@ -57,8 +57,8 @@ impl Endpoints {
         let mut endpoint_set = EndpointSet::new(Arc::new(caller), loads, now);
         endpoint_set.apply_view(Arc::clone(view.view()), Some(1), now, FakeConnection::open);
         for endpoint in endpoint_set.endpoints() {
-            let call = endpoint.call_started(None, None, true, now);
-            let _ = endpoint.call_ended(&call, Outcome::Success, now + LATENCY);
+            let call = endpoint.request_started(None, None, true, now);
+            let _ = endpoint.request_ended(&call, Outcome::Success, now + LATENCY);
         }
         let picker = endpoint_set.picker(now, &mut rand::rng());
         Ok(Self {

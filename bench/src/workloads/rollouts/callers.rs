@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 
 const SERVICES_PER_CALLER: usize = 20;
 /// The calls to a group in each report. They take 1 to 100 ms, and one of them fails.
-const CALLS: u64 = 100;
+const REQUESTS: u64 = 100;
 
 /// Starts callers of all services on each replica. A task ends only with an error.
 pub(super) async fn start(channels: &Channels, all: &[Service]) -> Result<JoinSet<Result<()>>> {
@@ -46,15 +46,15 @@ pub(super) async fn start_one(
     hello: Hello,
     services: Vec<Service>,
 ) -> Result<()> {
-    let (requests, receiver) = mpsc::channel(1 + SERVICES_PER_CALLER);
-    send(&requests, Kind::Hello(Hello { secret: 1, ..hello })).await?;
+    let (sender, receiver) = mpsc::channel(1 + SERVICES_PER_CALLER);
+    send(&sender, Kind::Hello(Hello { secret: 1, ..hello })).await?;
     for service in &services {
         let subscribe = Subscribe {
             service: service.name.clone(),
-            takes_deltas: true,
+            accepts_deltas: true,
             ..Subscribe::default()
         };
-        send(&requests, Kind::Subscribe(subscribe)).await?;
+        send(&sender, Kind::Subscribe(subscribe)).await?;
     }
     let responses = DiscoveryClient::new(channel)
         .watch(ReceiverStream::new(receiver))
@@ -64,7 +64,7 @@ pub(super) async fn start_one(
             .map_err(Error::call("opening a watch"))?
             .into_inner(),
     ));
-    tasks.spawn(report(requests, services));
+    tasks.spawn(report(sender, services));
     Ok(())
 }
 
@@ -77,11 +77,11 @@ async fn read(mut responses: Streaming<WatchResponse>) -> Result<()> {
     }
 }
 
-async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Result<()> {
+async fn report(sender: Sender<WatchRequest>, services: Vec<Service>) -> Result<()> {
     let mut ticks = interval(Duration::from_secs(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut latencies = Latencies::default();
-    (1..=CALLS).for_each(|millis| latencies.count(Duration::from_millis(millis)));
+    (1..=REQUESTS).for_each(|millis| latencies.count(Duration::from_millis(millis)));
     for second in 0.. {
         ticks.tick().await;
         let mut reports = LoadReports::default();
@@ -91,10 +91,10 @@ async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Resul
             reports.loads.push(GroupLoad {
                 service: failed.service.clone(),
                 group: failed.group.clone(),
-                calls: CALLS,
+                requests: REQUESTS,
                 errors: 1,
-                latency_total: Duration::from_millis((1..=CALLS).sum()).try_into().ok(),
-                last_call_age: Some(prost_types::Duration::default()),
+                latency_total: Duration::from_millis((1..=REQUESTS).sum()).try_into().ok(),
+                last_request_age: Some(prost_types::Duration::default()),
                 latency_buckets: latencies.to_counts(),
                 in_flight: 5,
                 ..GroupLoad::default()
@@ -105,17 +105,17 @@ async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Resul
                 errors: 1,
                 client_errors: 0,
                 by_rule: false,
-                calls: 0,
+                requests: 0,
                 redirects: 0,
                 latency_micros: 0,
             });
         }
-        send(&requests, Kind::LoadReports(reports)).await?;
+        send(&sender, Kind::LoadReports(reports)).await?;
     }
     Ok(())
 }
 
-async fn send(requests: &Sender<WatchRequest>, kind: Kind) -> Result<()> {
-    let sent = requests.send(WatchRequest { kind: Some(kind) }).await;
+async fn send(sender: &Sender<WatchRequest>, kind: Kind) -> Result<()> {
+    let sent = sender.send(WatchRequest { kind: Some(kind) }).await;
     sent.map_err(Error::other("sending on a watch"))
 }

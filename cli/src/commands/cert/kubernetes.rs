@@ -72,7 +72,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
             ca.display()
         );
         let hint = "put the CA back. For a new registry, name another directory with --out";
-        return Err(CliError::new(ErrorReason::Refused, message).hint(hint));
+        return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
     }
     let authority = if is_new_ca {
         create_authority(&ca)?

@@ -10,7 +10,7 @@ const BAKE_MINUTES: f64 = 10.0;
 const OTHER_MINUTES: f64 = 5.0;
 
 /// The minimum number of calls to the canary that a bake needs.
-const BAKE_CALLS_MIN: f64 = 30.0;
+const BAKE_REQUESTS_MIN: f64 = 30.0;
 
 /// With fewer calls a second, the default bake ends without proof that failures are rare.
 const PROOF_RATE: f64 = 7.0;
@@ -18,7 +18,7 @@ const PROOF_RATE: f64 = 7.0;
 /// The calls a second, as far as they are known.
 pub(super) fn rate(status: &DescribeResponse) -> f64 {
     let seconds = status.window().unwrap_or_default().as_secs_f64();
-    status.totals.unwrap_or_default().calls as f64 / seconds.max(1.0)
+    status.totals.unwrap_or_default().requests as f64 / seconds.max(1.0)
 }
 
 /// Describes the signals and the duration of a rollout. Returns `None` if it would see no calls.
@@ -27,7 +27,7 @@ pub(super) fn describe(
     metrics: Option<&InspectMetricsResponse>,
 ) -> Option<String> {
     let signals = signals(status, metrics);
-    if !signals.contains(&"failures") {
+    if !signals.contains(&"error-rate") {
         return None;
     }
     let judged = format!("It would judge {} and restarts", signals.join(", "));
@@ -40,8 +40,8 @@ pub(super) fn describe(
     }
 
     // The canary gets half of the calls, so the service needs twice the minimum number.
-    let seconds_for_calls = 2.0 * BAKE_CALLS_MIN / rate;
-    let bake_minutes = BAKE_MINUTES.max(seconds_for_calls / 60.0);
+    let seconds_for_requests = 2.0 * BAKE_REQUESTS_MIN / rate;
+    let bake_minutes = BAKE_MINUTES.max(seconds_for_requests / 60.0);
     let time = format!(
         "At {}, the default plan takes about {:.0} minutes",
         format_rate(rate),
@@ -62,11 +62,17 @@ fn signals<'a>(
 ) -> Vec<&'a str> {
     let totals = status.totals.unwrap_or_default();
     let mut signals = Vec::new();
-    if totals.calls > 0 && !totals.is_scraped {
-        signals.extend(["failures", "successes", "open-calls", "calls", "service"]);
+    if totals.requests > 0 && !totals.is_scraped {
+        signals.extend([
+            "error-rate",
+            "success-rate",
+            "in-flight",
+            "traffic",
+            "service",
+        ]);
         // The callers that time their calls are those that also look at responses.
         if totals.latency_mean.is_some() {
-            signals.extend(["latency", "responses", "size"]);
+            signals.extend(["latency", "responses", "response-size"]);
         }
     }
 

@@ -52,11 +52,11 @@ pub(super) fn alarm_check(name: &'static str, alarm: &Alarm) -> Check {
 
 fn subject(alarm: &Alarm) -> &'static str {
     match alarm.kind() {
-        AlarmKind::CertificateDue
+        AlarmKind::CertificateRenewalDue
         | AlarmKind::CertificateExpiring
         | AlarmKind::CertificateInvalid => "tls",
-        AlarmKind::SourceSilent => "sources",
-        AlarmKind::WebhookFails => "webhook",
+        AlarmKind::SourceStale => "sources",
+        AlarmKind::WebhookFailing => "webhook",
         _ => "replicas",
     }
 }
@@ -99,7 +99,7 @@ fn tls(status: &StatusResponse, uses_tls: bool) -> Check {
     if status
         .replicas
         .iter()
-        .any(|replica| replica.accepts_plain_text)
+        .any(|replica| replica.accepts_plaintext)
     {
         let message = "other machines can connect without TLS, and may then change everything";
         Check::warning("tls", message, "See `trimtab cert --help`")

@@ -117,7 +117,7 @@ pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Ch
         .into_iter()
         .map(|query| match query.result() {
             QueryResult::Usable => Check::passed(NAME, query.message),
-            QueryResult::Failed | QueryResult::Unanswered => Check::failed(NAME, query.message, ""),
+            QueryResult::Failed | QueryResult::TimedOut => Check::failed(NAME, query.message, ""),
             QueryResult::Empty | QueryResult::Unspecified => {
                 Check::warning(NAME, query.message, "")
             }
@@ -152,7 +152,7 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
     let is_forbidden = policy.is_some_and(|policy| policy.fallback() == FallbackPolicy::None);
     let is_broken = |link: &str| {
         let mut alarms = status.alarms.iter();
-        alarms.any(|alarm| alarm.kind() == AlarmKind::FailoverBroken && alarm.group == link)
+        alarms.any(|alarm| alarm.kind() == AlarmKind::FailoverUnavailable && alarm.group == link)
     };
 
     status
@@ -265,11 +265,11 @@ fn callers(status: &DescribeResponse) -> Check {
     if let Some(caller) = status
         .third_party_callers
         .iter()
-        .find(|caller| !caller.refusal.is_empty())
+        .find(|caller| !caller.nack_message.is_empty())
     {
         let message = format!(
             "{} ({}) rejects the routes of {service}: {}",
-            caller.name, caller.kind, caller.refusal
+            caller.name, caller.kind, caller.nack_message
         );
         return Check::failed(
             "callers",
@@ -320,12 +320,16 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
     let silent: BTreeSet<&str> = status
         .third_party_callers
         .iter()
-        .filter(|caller| caller.profile.is_some_and(|profile| profile.is_silent))
+        .filter(|caller| {
+            caller
+                .profile
+                .is_some_and(|profile| profile.lacks_load_reports)
+        })
         .map(|caller| caller.kind.as_str())
         .collect();
     let silent = silent.into_iter().collect::<Vec<_>>().join(" and ");
 
-    if totals.calls > 0 && !totals.is_scraped {
+    if totals.requests > 0 && !totals.is_scraped {
         Check::passed(
             "reports",
             format!(

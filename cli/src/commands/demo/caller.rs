@@ -14,8 +14,8 @@ use trimtab_client::Balancer;
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 
-use super::calls::{EndedCall, wall_clock};
 use super::catalog::RELEASE_HEADER;
+use super::requests::{EndedRequest, wall_clock};
 use super::stdin::PipedLines;
 use crate::args::{GlobalArgs, positive_duration};
 use crate::error::CliError;
@@ -101,7 +101,7 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
 }
 
 async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Duration) {
-    let began = wall_clock();
+    let started_at = wall_clock();
     let started = Instant::now();
     let response = catalog.get_item(GetItemRequest { item_id: number });
     let answer = match timeout(deadline, response).await {
@@ -121,9 +121,9 @@ async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Durat
         }
     };
 
-    let call = EndedCall {
+    let call = EndedRequest {
         number,
-        began,
+        started_at,
         seconds: started.elapsed().as_secs_f64(),
         release,
         error,

@@ -49,7 +49,7 @@ pub(super) struct Instance {
     id: String,
     handling: Handling,
     faults: watch::Receiver<Faults>,
-    calls: AtomicU64,
+    requests: AtomicU64,
     /// With `--serial`, each call holds this lock while its latency passes.
     worker: Mutex<()>,
     headers: HeaderMap,
@@ -77,7 +77,7 @@ impl Instance {
             id: id.to_owned(),
             handling,
             faults,
-            calls: AtomicU64::new(0),
+            requests: AtomicU64::new(0),
             worker: Mutex::new(()),
             headers,
             dependency,
@@ -137,9 +137,9 @@ impl Instance {
         let number = if self.handling.random {
             rand::random()
         } else {
-            self.calls.fetch_add(1, Ordering::Relaxed)
+            self.requests.fetch_add(1, Ordering::Relaxed)
         };
-        match faults.for_call(number) {
+        match faults.for_request(number) {
             None => Ok(true),
             Some(Fault::NoTitle) => Ok(false),
             Some(Fault::Fail) => Err(Status::internal("this release is broken")),

@@ -57,7 +57,7 @@ struct Line {
 impl Faults {
     /// Returns the fault of a call, if it has one. Calls are numbered from 0. In a run of
     /// consecutive numbers, each fault occurs with about its configured share.
-    pub(super) fn for_call(&self, number: u64) -> Option<Fault> {
+    pub(super) fn for_request(&self, number: u64) -> Option<Fault> {
         let whole = u64::from(WHOLE);
         // Without the `+ 1`, the first call would have point 0, and would get a fault however small
         // the share of that fault is.
@@ -112,7 +112,7 @@ mod tests {
     fn each_fault_has_its_share_of_a_short_run() {
         let faults: Faults = "--fail 20% --hang 2% --not-found 10%".parse().unwrap();
         for (fault, expected) in [(Fault::Fail, 40), (Fault::Hang, 4), (Fault::NotFound, 20)] {
-            let hits = (0..200).filter(|number| faults.for_call(*number) == Some(fault));
+            let hits = (0..200).filter(|number| faults.for_request(*number) == Some(fault));
             assert!(hits.count().abs_diff(expected) <= 1, "{fault:?}");
         }
     }
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn empty_line_means_no_faults() {
         let (faults, latency) = ("".parse::<Faults>().unwrap(), Duration::from_secs(2));
-        assert!((0..10_000).all(|number| faults.for_call(number).is_none()));
+        assert!((0..10_000).all(|number| faults.for_request(number).is_none()));
         assert_eq!(faults.slowed(latency), latency);
     }
 

@@ -1,12 +1,12 @@
-//! `trimtab demo --stay`: a registry, instances and callers to try commands on.
+//! `trimtab demo --keep-running`: a registry, instances and callers to try commands on.
 
 use std::path::PathBuf;
 
 use serde::Serialize;
 use trimtab_tls::Role;
 
-use super::calls::SharedCalls;
 use super::processes::Processes;
+use super::requests::SharedRequests;
 use super::screen::Screen;
 use super::{CATALOG, FRONTEND};
 use crate::error::CliError;
@@ -25,18 +25,18 @@ struct Playground {
     /// The directory with the certificate of an operator. `None` if the demo runs without TLS.
     tls: Option<PathBuf>,
     /// The directory of this program, for PATH.
-    program_directory: String,
+    bin_dir: String,
 }
 
 /// Starts a registry, a shop and its callers, and prints commands to try on them. Then shows the
 /// calls to the catalog until the caller drops this future.
 pub(super) async fn stay(
-    calls_per_second: u32,
+    requests_per_second: u32,
     processes: &mut Processes,
     output: Output,
 ) -> Result<(), CliError> {
-    let calls = SharedCalls::default();
-    let screen = Screen::open(calls.clone());
+    let requests = SharedRequests::default();
+    let screen = Screen::open(requests.clone());
     screen.headline("starting a registry, a shop and its callers");
 
     let console = processes.start_replicas().await?;
@@ -48,13 +48,13 @@ pub(super) async fn stay(
 
     // The screen shows only the calls that go directly to the catalog. So the callers of the
     // frontend get a counter of their own, which is never read.
-    let frontend_rate = calls_per_second / FRONTEND_ONE_IN;
-    let catalog_rate = calls_per_second - frontend_rate;
+    let frontend_rate = requests_per_second / FRONTEND_ONE_IN;
+    let catalog_rate = requests_per_second - frontend_rate;
     processes
-        .start_callers(FRONTEND, frontend_rate, &SharedCalls::default())
+        .start_callers(FRONTEND, frontend_rate, &SharedRequests::default())
         .await?;
     processes
-        .start_callers(CATALOG, catalog_rate, &calls)
+        .start_callers(CATALOG, catalog_rate, &requests)
         .await?;
     drop(screen);
 
@@ -65,12 +65,12 @@ pub(super) async fn stay(
         console,
         endpoints: processes.endpoints(),
         tls: processes.certificate(&Role::Operator("demo".into()))?,
-        program_directory: directory.to_string_lossy().into_owned(),
+        bin_dir: directory.to_string_lossy().into_owned(),
     };
     output.line(&playground, Playground::guide)?;
 
     // The screen shows which release gets the calls. It must stay open until Ctrl-C.
-    let _screen = Screen::open(calls);
+    let _screen = Screen::open(requests);
     std::future::pending().await
 }
 
@@ -96,7 +96,7 @@ In another terminal:
 Ctrl-C here ends everything and removes its files.
 ",
             self.console,
-            self.program_directory,
+            self.bin_dir,
             self.endpoints,
             tls.unwrap_or_default()
         )

@@ -17,7 +17,7 @@ use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::issue::Authority;
 use trimtab_tls::{Credentials, Role, TlsError};
 
-use super::calls::SharedCalls;
+use super::requests::SharedRequests;
 use super::{CART, CATALOG, FRONTEND};
 use crate::commands::{cert, console};
 use crate::error::{CliError, ErrorReason};
@@ -336,10 +336,10 @@ impl Processes {
     pub(super) async fn start_callers(
         &mut self,
         service: &str,
-        calls_per_second: u32,
-        calls: &SharedCalls,
+        requests_per_second: u32,
+        requests: &SharedRequests,
     ) -> Result<(), CliError> {
-        let rate = (calls_per_second / CALLERS).max(1).to_string();
+        let rate = (requests_per_second / CALLERS).max(1).to_string();
         for number in 1..=CALLERS {
             let name = format!("{service}-caller-{number}");
             let endpoints = self.endpoints();
@@ -347,7 +347,7 @@ impl Processes {
             let mut command = this_program(&caller)?;
             command.args(["--endpoints", &endpoints]);
             command.args(self.tls_flag(&Role::Service("visitors".into()))?);
-            self.start_caller(&name, command, calls).await?;
+            self.start_caller(&name, command, requests).await?;
         }
         Ok(())
     }
@@ -358,17 +358,17 @@ impl Processes {
         &mut self,
         name: &str,
         command: Command,
-        calls: &SharedCalls,
+        requests: &SharedRequests,
     ) -> Result<(), CliError> {
         let mut process = Process::start(name, command, self.directory())?;
-        let calls = calls.clone();
-        calls.add(&process.ready().await?);
+        let requests = requests.clone();
+        requests.add(&process.ready().await?);
 
         let lines = process.stdout.take();
         let reader = tokio::spawn(async move {
             let Some(mut lines) = lines else { return };
             while let Ok(Some(line)) = lines.next_line().await {
-                calls.add(&line);
+                requests.add(&line);
             }
         });
         self.callers.push(Caller { process, reader });

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
 
-use super::calls::{Calls, SharedCalls};
+use super::requests::{Requests, SharedRequests};
 use crate::output::format::format_count;
 use crate::output::live::Live;
 use crate::output::table::{BAD, FAINT, GOOD, wrapped};
@@ -35,17 +35,17 @@ pub(super) struct Screen {
 
 #[derive(Debug)]
 struct Shared {
-    calls: SharedCalls,
+    requests: SharedRequests,
     /// The time and the counts of the calls at each of the last drawings, oldest first.
-    recent: VecDeque<(Instant, Calls)>,
+    recent: VecDeque<(Instant, Requests)>,
     live: Live,
     started: Instant,
 }
 
 impl Screen {
-    pub(super) fn open(calls: SharedCalls) -> Self {
+    pub(super) fn open(requests: SharedRequests) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
-            calls,
+            requests,
             recent: VecDeque::new(),
             live: Live::default(),
             started: Instant::now(),
@@ -104,7 +104,7 @@ impl Shared {
     }
 
     fn draw(&mut self) {
-        let now = self.calls.snapshot();
+        let now = self.requests.snapshot();
         self.recent.push_back((Instant::now(), now));
         if self.recent.len() > WINDOW + 1 {
             self.recent.pop_front();
@@ -129,26 +129,26 @@ impl Shared {
 
 /// Formats one line for each release: its share of the calls as a bar, calls a second, mean
 /// latency, and failures.
-fn live_lines(before: &Calls, after: &Calls, seconds: f64) -> String {
+fn live_lines(before: &Requests, after: &Requests, seconds: f64) -> String {
     let total = (after.total() - before.total()).max(1) as f64;
     let failed = |errors: u64| match errors {
         0 => String::new(),
         errors => format!("{BAD}{} failed{BAD:#}", format_count(errors)),
     };
 
-    let line = |(release, now): (&String, &super::calls::Tally)| {
+    let line = |(release, now): (&String, &super::requests::Tally)| {
         let then = before.answered_by(release);
-        let calls = now.calls - then.calls;
+        let requests = now.requests - then.requests;
         let errors = now.errors - then.errors;
 
-        let share = calls as f64 / total;
+        let share = requests as f64 / total;
         let bar = "█".repeat((share * BAR as f64).round() as usize);
         let style = if errors == 0 { GOOD } else { BAD };
-        let latency = (now.seconds - then.seconds) * 1_000.0 / calls.max(1) as f64;
+        let latency = (now.seconds - then.seconds) * 1_000.0 / requests.max(1) as f64;
         format!(
             "{release:<4} {style}{bar:<BAR$}{style:#} {:>6.2}%  {:>7}/s  {latency:>6.2} ms  {}\n",
             share * 100.0,
-            format_count((calls as f64 / seconds) as u64),
+            format_count((requests as f64 / seconds) as u64),
             failed(errors),
         )
     };

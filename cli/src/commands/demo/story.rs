@@ -11,8 +11,8 @@ use trimtab_admin::percent::WHOLE;
 use trimtab_admin::rollout::{Plan, RolloutKey, Start};
 use trimtab_proto::v1::{ActionKind, GroupRef, IgnoreRule, Rollout, RolloutState};
 
-use super::calls::{Calls, SharedCalls};
 use super::processes::Processes;
+use super::requests::{Requests, SharedRequests};
 use super::screen::Screen;
 use super::{CART, CATALOG, FRONTEND};
 use crate::error::{CliError, ErrorReason};
@@ -35,7 +35,7 @@ const NO_LEADER: u64 = 0;
 pub(super) struct Report {
     pub(super) passed: bool,
     chapters: Vec<Chapter>,
-    totals: Calls,
+    totals: Requests,
 }
 
 #[derive(Debug, Serialize)]
@@ -48,13 +48,13 @@ struct Chapter {
 pub(super) struct Story<'a> {
     pub(super) processes: &'a mut Processes,
     pub(super) screen: &'a Screen,
-    pub(super) calls: SharedCalls,
+    pub(super) requests: SharedRequests,
     /// The time that a reader gets after each chapter. It is also the length of a step.
     pub(super) pause: Duration,
 }
 
 impl Story<'_> {
-    pub(super) async fn tell(mut self, calls_per_second: u32) -> Result<Report, CliError> {
+    pub(super) async fn tell(mut self, requests_per_second: u32) -> Result<Report, CliError> {
         self.screen
             .headline("A shop starts: frontend calls cart, and cart calls catalog");
         let console = self.processes.start_replicas().await?;
@@ -63,7 +63,7 @@ impl Story<'_> {
 
         self.processes.start_shop().await?;
         self.processes
-            .start_callers(FRONTEND, calls_per_second, &self.calls)
+            .start_callers(FRONTEND, requests_per_second, &self.requests)
             .await?;
         sleep(self.pause).await;
 
@@ -88,7 +88,7 @@ impl Story<'_> {
         self.processes.finish_callers().await?;
 
         let chapters = chapters.map(|(claim, passed)| Chapter { claim, passed });
-        let totals = self.calls.snapshot();
+        let totals = self.requests.snapshot();
         Ok(Report {
             passed: totals.lost == 0 && chapters.iter().all(|chapter| chapter.passed),
             chapters: chapters.into(),
@@ -101,7 +101,7 @@ impl Story<'_> {
         self.processes
             .start_servers(FRONTEND, "v2", &["--calls", CART])
             .await?;
-        Ok(self.roll_out("v2").await?.state() == RolloutState::Done)
+        Ok(self.roll_out("v2").await?.state() == RolloutState::Completed)
     }
 
     async fn refuse_wrong_responses(&mut self) -> Result<bool, CliError> {
@@ -143,7 +143,7 @@ impl Story<'_> {
         self.screen.say("The person runs that command.");
         let target = RollbackTarget::new(&action.service, Undo::Group(action.target));
         admin.rollback(&[target], &options()).await?;
-        self.until_calls_succeed().await?;
+        self.until_requests_succeed().await?;
         sleep(self.pause).await;
         Ok(true)
     }
@@ -152,7 +152,7 @@ impl Story<'_> {
         self.screen
             .headline("4. The leader of the registry is killed");
         let admin = self.admin()?;
-        let before = self.calls.snapshot();
+        let before = self.requests.snapshot();
         let leader = admin.cluster_status().await?.leader_id;
         self.processes.kill_replica(leader).await?;
 
@@ -164,11 +164,11 @@ impl Story<'_> {
         .await?;
         sleep(self.pause).await;
 
-        let after = self.calls.snapshot();
-        let calls = after.total() - before.total();
+        let after = self.requests.snapshot();
+        let requests = after.total() - before.total();
         let failed = after.failed() - before.failed();
-        self.screen.say(&format!("Replica {next} leads instead of replica {leader}. Of {} calls since then, {failed} have failed.", format_count(calls)));
-        Ok(calls > 0 && failed == 0)
+        self.screen.say(&format!("Replica {next} leads instead of replica {leader}. Of {} calls since then, {failed} have failed.", format_count(requests)));
+        Ok(requests > 0 && failed == 0)
     }
 
     /// Runs a rollout of the frontend, with steps of seconds instead of minutes.
@@ -184,7 +184,7 @@ impl Story<'_> {
                 bake: Some(BAKE),
                 // All processes compete for the cores of one machine, so latencies vary by chance.
                 // These signals depend on latencies, and could roll back a good release.
-                ignore: ["latency", "open-calls", "service"]
+                ignore: ["latency", "in-flight", "service"]
                     .map(IgnoreRule::new)
                     .into(),
                 ..Plan::default()
@@ -213,7 +213,7 @@ impl Story<'_> {
 
         // The first sentence of the verdict has its reason.
         let reason = rollout.message.split(". ").next().unwrap_or_default();
-        let end = if rollout.state() == RolloutState::Done {
+        let end = if rollout.state() == RolloutState::Completed {
             "has all calls"
         } else {
             "was rolled back"
@@ -224,14 +224,14 @@ impl Story<'_> {
         Ok(rollout)
     }
 
-    async fn until_calls_succeed(&self) -> Result<(), CliError> {
+    async fn until_requests_succeed(&self) -> Result<(), CliError> {
         until("the end of the failures", async || {
-            let before = self.calls.snapshot();
+            let before = self.requests.snapshot();
             sleep(Duration::from_secs(1)).await;
-            let after = self.calls.snapshot();
-            let has_new_calls = after.total() > before.total();
+            let after = self.requests.snapshot();
+            let has_new_requests = after.total() > before.total();
             let has_new_failures = after.failed() != before.failed();
-            Ok((has_new_calls && !has_new_failures).then_some(()))
+            Ok((has_new_requests && !has_new_failures).then_some(()))
         })
         .await
     }
@@ -261,7 +261,7 @@ impl Report {
                 self.totals.reasons.join("; ")
             ),
         };
-        format!("\n{lines}{lost}\nTo try the commands yourself: trimtab demo --stay\n")
+        format!("\n{lines}{lost}\nTo try the commands yourself: trimtab demo --keep-running\n")
     }
 }
 
@@ -287,5 +287,5 @@ async fn until<T>(
 
     let message =
         format!("the demo has waited {TIMEOUT:.0?} for {what}. This machine may be too busy");
-    Err(CliError::new(ErrorReason::Failed, message).hint("trimtab demo --calls-per-second 60"))
+    Err(CliError::new(ErrorReason::Failed, message).hint("trimtab demo --requests-per-second 60"))
 }

@@ -178,7 +178,7 @@ impl Stream {
             return Err(Status::internal("the response fits no request"));
         };
 
-        let first_refused = result.refused.into_iter().next();
+        let first_refused = result.rejected.into_iter().next();
         Ok(WriteOutcome {
             instances: set.len(),
             refusal: first_refused.map(|refused| refused.reason),

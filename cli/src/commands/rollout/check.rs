@@ -123,7 +123,7 @@ fn has_no_checks(rollout: &Rollout) -> CliError {
         rollout.id
     );
     let release = release(rollout);
-    CliError::new(ErrorReason::Refused, message)
+    CliError::new(ErrorReason::Rejected, message)
         .hint(format!(
             "to wait without checks: trimtab rollout wait {release}"
         ))
@@ -188,7 +188,7 @@ impl Run {
             ..ChangeOptions::default()
         };
 
-        let refusal = match admin.steer_rollout(&steering, &options).await {
+        let refusal = match admin.update_rollout(&steering, &options).await {
             Ok(_) => return Ok(true),
             // The control has no ready instance. A person must decide.
             Err(error @ Error::NotReady(_)) => error,

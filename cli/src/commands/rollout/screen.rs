@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use trimtab_admin::percent::{Percent, WHOLE};
-use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget, SignalAnswer};
+use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget, SignalVerdict};
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{
@@ -89,7 +89,7 @@ fn steps(rollout: &Rollout) -> String {
 
     let steps = &rollout.plan().steps_basis_points;
     let current = match rollout.state() {
-        RolloutState::Done => Some(steps.len()),
+        RolloutState::Completed => Some(steps.len()),
         _ => rollout.step.map(|step| step as usize),
     };
 
@@ -128,7 +128,7 @@ fn safety(rollout: &Rollout) -> String {
         .iter()
         .flat_map(|target| &target.analysis)
         .flat_map(|analysis| &analysis.signals)
-        .any(|signal| signal.answer() == SignalAnswer::Worse);
+        .any(|signal| signal.verdict() == SignalVerdict::Fail);
     // At 100% there is no control to collect evidence against.
     if has_worse_signal
         || rollout
@@ -168,7 +168,7 @@ fn rollback_line(rollout: &Rollout) -> String {
 
 fn evidence(rollout: &Rollout) -> String {
     let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
-    let has_calls = analyses.any(|analysis| analysis.canary_calls > 0);
+    let has_requests = analyses.any(|analysis| analysis.canary_requests > 0);
     let result = if rollout.plan().report_only {
         "holds it, because of --report-only"
     } else {
@@ -176,7 +176,7 @@ fn evidence(rollout: &Rollout) -> String {
     };
     match rollout.evidence_percent {
         // "0%" would read like a good result.
-        0 if !has_calls => "unknown: no call to the release was judged in this step".to_owned(),
+        0 if !has_requests => "unknown: no call to the release was judged in this step".to_owned(),
         percent => format!("{percent}% of a proof that the release fails more. A proof {result}"),
     }
 }
@@ -246,12 +246,12 @@ fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
         }
         RolloutState::Paused => vec![steer("resume", "to continue"), abort],
         RolloutState::Held => vec![steer("promote", "to make the next step anyway"), abort],
-        RolloutState::Done if rollout.targets.iter().all(|target| target.can_roll_back) => {
+        RolloutState::Completed if rollout.targets.iter().all(|target| target.can_roll_back) => {
             let mut commands = teardowns(rollout);
             commands.push(abort);
             commands
         }
-        RolloutState::Done => Vec::new(),
+        RolloutState::Completed => Vec::new(),
         RolloutState::RolledBack => {
             let retry = format!("rollout start {} --retry", canaries(rollout));
             vec![(retry, "to try again. Add your other flags")]
@@ -294,7 +294,7 @@ mod tests {
 catalog: v42 at 25%, next 50% in 18 s
 rollout 8790: started 3 min ago by anna: release 42
 steps: 1% 5% [25%] 50% 90% 100%
-passes: failures, latency
+passes: error-rate, latency
 not judged: service
 evidence: 0% of a proof that the release fails more. A proof rolls it back
 rollback: v41 can take all calls
@@ -308,10 +308,10 @@ rollback: v41 can take all calls
     fn all_signals_have_their_values_and_the_service_has_its_own_columns() {
         let shown = with_detail(&rollout(), false, Detail::All);
         let tables = "\
-SIGNAL    ANSWER  AT 25%          v42    v41  THRESHOLD
-failures  passes  failed calls  0.12%  0.09%      0.20%
-latency   passes  mean          21 ms  20 ms      40 ms
-                  p95           58 ms  54 ms      81 ms
+SIGNAL      ANSWER  AT 25%          v42    v41  THRESHOLD
+error-rate  passes  failed calls  0.12%  0.09%      0.20%
+latency     passes  mean          21 ms  20 ms      40 ms
+                    p95           58 ms  54 ms      81 ms
 SIGNAL   ANSWER      AT 25%  ALL CALLS  BASELINE  THRESHOLD
 service  not judged
 service: there is no baseline

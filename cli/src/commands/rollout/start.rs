@@ -30,7 +30,7 @@ Examples:
   trimtab rollout start catalog=v42 cart=v17 --reason 'release 42' --timeout 45m
   trimtab rollout start catalog v42 --plan plan.toml --no-wait
   trimtab rollout start catalog v42 --steps 10%,50% --bake 5m --pause-at 10%
-  trimtab rollout start catalog v42 --threshold latency=1.5x --ignore 'successes:GET /old'
+  trimtab rollout start catalog v42 --threshold latency=1.5x --ignore 'success-rate:GET /old'
   trimtab rollout start catalog v42 --check ./smoke-test
   trimtab rollout start catalog v43 --replace      roll back the rollout of v42, and try v43";
 

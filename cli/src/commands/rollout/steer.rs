@@ -5,7 +5,7 @@ use clap::builder::NonEmptyStringValueParser;
 use tokio::time::Instant;
 use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::Steering;
-use trimtab_proto::v1::{RolloutAction, SteerRolloutResponse};
+use trimtab_proto::v1::{RolloutAction, UpdateRolloutResponse};
 
 use super::{confirmation, screen};
 use crate::args::{RecordArgs, RequestIdArgs, WaitingArgs};
@@ -54,7 +54,7 @@ pub(super) async fn set_state(
 }
 
 /// Promotes or aborts.
-pub(super) async fn move_calls(
+pub(super) async fn move_requests(
     args: &MoveArgs,
     action: RolloutAction,
     context: &Context,
@@ -78,7 +78,7 @@ async fn send(
     action: RolloutAction,
     force: bool,
     context: &Context,
-) -> Result<SteerRolloutResponse, CliError> {
+) -> Result<UpdateRolloutResponse, CliError> {
     let output = context.output;
     let options = ChangeOptions {
         force,
@@ -90,7 +90,7 @@ async fn send(
     };
     let steered = context
         .admin
-        .steer_rollout(&steering, &options)
+        .update_rollout(&steering, &options)
         .await
         .map_err(|cause| change::error(cause, &options))?;
 

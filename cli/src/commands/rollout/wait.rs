@@ -95,7 +95,10 @@ pub(super) async fn for_started(
 /// passes, so that stdout contains only one.
 pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Result<(), CliError> {
     let answer = for_answer(context, RolloutKey::Id(bake.id), None, None).await?;
-    if matches!(answer.state(), RolloutState::Passed | RolloutState::Done) {
+    if matches!(
+        answer.state(),
+        RolloutState::Passed | RolloutState::Completed
+    ) {
         return Ok(());
     }
 
@@ -189,7 +192,7 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
     // shipped.
     if is_bake(rollout) {
         let message = format!("service {service} has had a bake since its last rollout");
-        return Err(CliError::new(ErrorReason::Refused, message).hint(hint));
+        return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
     }
 
     let target = rollout
@@ -205,7 +208,7 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
     }
     let message =
         format!("the canary of the newest rollout of service {service} is {canary}, not {group}");
-    Err(CliError::new(ErrorReason::Refused, message).hint(hint))
+    Err(CliError::new(ErrorReason::Rejected, message).hint(hint))
 }
 
 /// Whether the wait is over: the rollout has ended or needs a person. A pause for a check does not
@@ -227,7 +230,7 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
     // The error of a closed stdout has the exit code 0. So `print_result` is returned only if the
     // rollout has succeeded, or a failed rollout would look like a success.
     let (exit, answer) = match rollout.state() {
-        RolloutState::Done => return confirm().await.and(print_result),
+        RolloutState::Completed => return confirm().await.and(print_result),
         RolloutState::RolledBack => {
             if let Err(unconfirmed) = confirm().await {
                 context.output.warn(unconfirmed.message());

@@ -83,10 +83,10 @@ impl Ending {
             // The exit code of the program is replaced by 0. After any other code, a process
             // manager would start the release again that was just torn down.
             Self::Retired => Ok(process::ExitCode::SUCCESS),
-            Self::NotReady(reason) => Err(CliError::new(ErrorReason::NotReadyInTime, reason)),
+            Self::NotReady(reason) => Err(CliError::new(ErrorReason::StartTimeout, reason)),
             Self::NotStarted(reason) => Err(CliError::new(ErrorReason::NotExecutable, reason)),
             Self::Rejected(Rejection::Refused(reason)) => {
-                Err(CliError::new(ErrorReason::Refused, reason))
+                Err(CliError::new(ErrorReason::Rejected, reason))
             }
             Self::Rejected(Rejection::Invalid(reason)) => {
                 Err(CliError::new(ErrorReason::InvalidArgument, reason))

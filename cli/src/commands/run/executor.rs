@@ -124,7 +124,7 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
     // that process.
     if port == Port::Open && plan.check.ask(plan.check_timeout).await.is_ok() {
         let reason = "the check passes already, so another process has the address".to_owned();
-        plan.log.write(&LogEvent::NotStarted {
+        plan.log.write(&LogEvent::StartFailed {
             reason: reason.clone(),
         });
         return Ok(Ending::NotStarted(reason));

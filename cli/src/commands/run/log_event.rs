@@ -27,34 +27,34 @@ pub(crate) enum LogEvent {
     Started {
         process: u32,
     },
-    NotStarted {
+    StartFailed {
         reason: String,
     },
     /// The check has still not passed after some time.
     CheckPending {
         reason: String,
     },
-    Passed {
+    CheckPassed {
         after: Duration,
     },
     Announced,
     Registered,
-    Unregistered {
+    RegistrationFailed {
         reason: String,
     },
-    StatusNotSent {
+    StatusUpdateFailed {
         reason: String,
     },
-    Away {
+    RegistryUnavailable {
         reason: String,
     },
-    Back,
+    RegistryAvailable,
     Unready {
         checks: u32,
         reason: String,
     },
     Ready,
-    CertificateEnding {
+    CertificateExpiring {
         ends: SystemTime,
     },
     CertificateRenewed,
@@ -63,14 +63,14 @@ pub(crate) enum LogEvent {
         within: Duration,
     },
     /// The stop signal waits for calls that may be in flight.
-    CallsOpen {
+    RequestsInFlight {
         reason: String,
     },
     Drained,
-    NotDrained {
+    DrainIncomplete {
         reason: String,
     },
-    NotAcked {
+    DrainUnacknowledged {
         callers: Vec<String>,
     },
     DrainSkipped,
@@ -83,7 +83,7 @@ pub(crate) enum LogEvent {
         exit: ChildExit,
     },
     Deregistered,
-    NotDeregistered {
+    DeregistrationFailed {
         reason: String,
     },
 }
@@ -93,30 +93,30 @@ impl LogEvent {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Started { .. } => "started",
-            Self::NotStarted { .. } => "not_started",
+            Self::StartFailed { .. } => "start_failed",
             Self::CheckPending { .. } => "check_pending",
-            Self::Passed { .. } => "passed",
+            Self::CheckPassed { .. } => "check_passed",
             Self::Announced => "announced",
             Self::Registered => "registered",
-            Self::Unregistered { .. } => "unregistered",
-            Self::StatusNotSent { .. } => "status_not_sent",
-            Self::Away { .. } => "registry_away",
-            Self::Back => "registry_back",
+            Self::RegistrationFailed { .. } => "registration_failed",
+            Self::StatusUpdateFailed { .. } => "status_update_failed",
+            Self::RegistryUnavailable { .. } => "registry_unavailable",
+            Self::RegistryAvailable => "registry_available",
             Self::Unready { .. } => "unready",
             Self::Ready => "ready",
-            Self::CertificateEnding { .. } => "certificate_ending",
+            Self::CertificateExpiring { .. } => "certificate_expiring",
             Self::CertificateRenewed => "certificate_renewed",
             Self::Draining { .. } => "draining",
-            Self::CallsOpen { .. } => "calls_open",
+            Self::RequestsInFlight { .. } => "requests_in_flight",
             Self::Drained => "drained",
-            Self::NotDrained { .. } => "not_drained",
-            Self::NotAcked { .. } => "not_acked",
+            Self::DrainIncomplete { .. } => "drain_incomplete",
+            Self::DrainUnacknowledged { .. } => "drain_unacknowledged",
             Self::DrainSkipped => "drain_skipped",
             Self::Stopping { .. } => "stopping",
             Self::Killed => "killed",
             Self::Exited { .. } => "exited",
             Self::Deregistered => "deregistered",
-            Self::NotDeregistered { .. } => "not_deregistered",
+            Self::DeregistrationFailed { .. } => "deregistration_failed",
         }
     }
 }
@@ -125,30 +125,32 @@ impl fmt::Display for LogEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Started { process } => write!(f, "started as process {process}"),
-            Self::NotStarted { reason } => write!(f, "not started: {reason}"),
+            Self::StartFailed { reason } => write!(f, "not started: {reason}"),
             Self::CheckPending { reason } => write!(f, "its check has not passed yet: {reason}"),
-            Self::Passed { after } => {
+            Self::CheckPassed { after } => {
                 write!(f, "its check passed after {}", format_duration(*after))
             }
             Self::Announced => write!(f, "registered as STARTING, gets no calls yet"),
             Self::Registered => write!(f, "registered"),
-            Self::Unregistered { reason } => write!(f, "not registered, trying again: {reason}"),
-            Self::StatusNotSent { reason } => {
+            Self::RegistrationFailed { reason } => {
+                write!(f, "not registered, trying again: {reason}")
+            }
+            Self::StatusUpdateFailed { reason } => {
                 write!(f, "its status could not be sent, trying again: {reason}")
             }
-            Self::Away { reason } => {
+            Self::RegistryUnavailable { reason } => {
                 write!(
                     f,
                     "the registry does not answer, trying again: {reason}. Calls continue"
                 )
             }
-            Self::Back => write!(f, "the registry answers again"),
+            Self::RegistryAvailable => write!(f, "the registry answers again"),
             Self::Unready { checks, reason } => write!(
                 f,
                 "not ready, gets no new calls: {checks} checks failed, the last: {reason}"
             ),
             Self::Ready => write!(f, "ready again"),
-            Self::CertificateEnding { ends } => write!(
+            Self::CertificateExpiring { ends } => write!(
                 f,
                 "it serves a certificate with the end {}. Replace the files, then reload or restart the program",
                 humantime::format_rfc3339_seconds(*ends)
@@ -157,13 +159,13 @@ impl fmt::Display for LogEvent {
             Self::Draining { why, within } => {
                 write!(f, "{why}: draining, at most {}", format_duration(*within))
             }
-            Self::CallsOpen { reason } => write!(f, "waiting for calls to end: {reason}"),
+            Self::RequestsInFlight { reason } => write!(f, "waiting for calls to end: {reason}"),
             Self::Drained => write!(
                 f,
                 "drained: every caller has confirmed, and no connection is open"
             ),
-            Self::NotDrained { reason } => write!(f, "not drained: {reason}"),
-            Self::NotAcked { callers } => write!(
+            Self::DrainIncomplete { reason } => write!(f, "not drained: {reason}"),
+            Self::DrainUnacknowledged { callers } => write!(
                 f,
                 "not drained, these callers have not confirmed: {}",
                 named(callers)
@@ -179,7 +181,7 @@ impl fmt::Display for LogEvent {
             Self::Killed => write!(f, "it still runs after the stop signal: killing it"),
             Self::Exited { exit } => write!(f, "it {exit}"),
             Self::Deregistered => write!(f, "deregistered"),
-            Self::NotDeregistered { reason } => {
+            Self::DeregistrationFailed { reason } => {
                 write!(f, "not deregistered, the lease ends by itself: {reason}")
             }
         }

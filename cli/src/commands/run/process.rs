@@ -125,7 +125,7 @@ fn find(name: &OsStr) -> Result<PathBuf, CliError> {
     let mut found = candidates.into_iter().filter(|path| path.is_file());
     let first = found.next().ok_or_else(|| {
         let message = format!("there is no program {}", as_path.display());
-        CliError::new(ErrorReason::NoSuchProgram, message)
+        CliError::new(ErrorReason::CommandNotFound, message)
     })?;
     let refused = format!("{} may not be executed", first.display());
     std::iter::once(first)

@@ -5,8 +5,8 @@ use std::num::NonZeroU32;
 /// The number of consecutive checks that change the readiness.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Thresholds {
-    pub(crate) unready_after: NonZeroU32,
-    pub(crate) ready_after: NonZeroU32,
+    pub(crate) failure_threshold: NonZeroU32,
+    pub(crate) success_threshold: NonZeroU32,
 }
 
 /// The readiness of a program whose check has passed at least once.
@@ -39,9 +39,9 @@ impl Readiness {
 
         self.contrary += 1;
         let enough = if self.is_ready {
-            thresholds.unready_after
+            thresholds.failure_threshold
         } else {
-            thresholds.ready_after
+            thresholds.success_threshold
         };
         let changes = self.contrary >= enough.get();
         if changes {

@@ -86,7 +86,7 @@ pub(crate) struct Supervisor {
     checked_at: Moment,
     last_failure: Option<String>,
     /// The end of the certificate that the program serves, if it is due for renewal.
-    certificate_ends: Option<SystemTime>,
+    certificate_expires_at: Option<SystemTime>,
     is_pending_logged: bool,
     /// From this time on, another failure of the check is sent to the registry.
     next_reason_at: Moment,
@@ -112,7 +112,7 @@ impl Supervisor {
             check_at: Some(Moment::ZERO),
             checked_at: Moment::ZERO,
             last_failure: None,
-            certificate_ends: None,
+            certificate_expires_at: None,
             is_pending_logged: false,
             next_reason_at: PENDING_AFTER,
             is_trouble_logged: false,
@@ -171,13 +171,13 @@ impl Supervisor {
             State::Starting { until } if until <= now => self.stop(now, StopReason::NotReady),
             State::Draining { until } if until + DRAIN_ANSWER_WITHIN <= now => {
                 let reason = "the registry did not answer in time".to_owned();
-                self.log(LogEvent::NotDrained { reason });
+                self.log(LogEvent::DrainIncomplete { reason });
                 self.end_drain(now);
             }
             State::Finishing { until, open, .. } if until <= now => {
                 let open = open.unwrap_or_else(|| "calls may be in flight".to_owned());
                 let reason = format!("--drain-timeout is over, and {open}");
-                self.log(LogEvent::NotDrained { reason });
+                self.log(LogEvent::DrainIncomplete { reason });
                 self.end_drain(now);
             }
             State::Stopping { until: Some(until) } if until <= now => self.kill(),
@@ -200,7 +200,7 @@ impl Supervisor {
     }
 
     fn on_not_started(&mut self, now: Moment, reason: String) {
-        self.log(LogEvent::NotStarted {
+        self.log(LogEvent::StartFailed {
             reason: reason.clone(),
         });
         self.leave(now, Ending::NotStarted(reason));
@@ -247,11 +247,11 @@ impl Supervisor {
     }
 
     fn on_certificate_served(&mut self, ends: Option<SystemTime>) {
-        if self.certificate_ends != ends {
-            self.certificate_ends = ends;
+        if self.certificate_expires_at != ends {
+            self.certificate_expires_at = ends;
             self.effects.push_back(Effect::ReportCertificate(ends));
             self.log(match ends {
-                Some(ends) => LogEvent::CertificateEnding { ends },
+                Some(ends) => LogEvent::CertificateExpiring { ends },
                 None => LogEvent::CertificateRenewed,
             });
         }
@@ -267,7 +267,7 @@ impl Supervisor {
 
     fn serve(&mut self, now: Moment) {
         self.state = State::Serving;
-        self.log(LogEvent::Passed { after: now });
+        self.log(LogEvent::CheckPassed { after: now });
         self.may_be_registered = true;
         self.set_desired(DesiredStatus::Ready);
     }
@@ -282,7 +282,7 @@ impl Supervisor {
             self.set_desired(DesiredStatus::Ready);
         } else {
             self.log(LogEvent::Unready {
-                checks: self.rules.thresholds.unready_after.get(),
+                checks: self.rules.thresholds.failure_threshold.get(),
                 reason: self.last_failure.clone().unwrap_or_default(),
             });
             self.set_unready(now);
@@ -354,13 +354,13 @@ impl Supervisor {
             RegistryEvent::Announced => self.log(LogEvent::Announced),
             RegistryEvent::Registered => self.log(LogEvent::Registered),
             RegistryEvent::Unregistered(reason) => {
-                self.log_trouble(LogEvent::Unregistered { reason });
+                self.log_trouble(LogEvent::RegistrationFailed { reason });
             }
             RegistryEvent::StatusNotSent(reason) => {
-                self.log_trouble(LogEvent::StatusNotSent { reason });
+                self.log_trouble(LogEvent::StatusUpdateFailed { reason });
             }
-            RegistryEvent::Away(reason) => self.log(LogEvent::Away { reason }),
-            RegistryEvent::Back => self.log(LogEvent::Back),
+            RegistryEvent::Away(reason) => self.log(LogEvent::RegistryUnavailable { reason }),
+            RegistryEvent::Back => self.log(LogEvent::RegistryAvailable),
             RegistryEvent::Rejected(rejection) => {
                 self.may_be_registered = false;
                 if matches!(self.state, State::Starting { .. } | State::Serving) {
@@ -394,8 +394,8 @@ impl Supervisor {
         let is_acked = result.as_ref().is_ok_and(Vec::is_empty);
         match result {
             Ok(_) if is_acked => {}
-            Ok(callers) => self.log(LogEvent::NotAcked { callers }),
-            Err(reason) => self.log(LogEvent::NotDrained { reason }),
+            Ok(callers) => self.log(LogEvent::DrainUnacknowledged { callers }),
+            Err(reason) => self.log(LogEvent::DrainIncomplete { reason }),
         }
 
         // The wait for acks has used up the time of the drain, so none is left for calls in flight.
@@ -431,7 +431,7 @@ impl Supervisor {
         let is_first_count = open.is_none();
         *open = Some(reason.clone());
         if is_first_count {
-            self.log(LogEvent::CallsOpen { reason });
+            self.log(LogEvent::RequestsInFlight { reason });
         }
         self.effects.push_back(Effect::Count(COUNT_INTERVAL));
     }
@@ -448,7 +448,7 @@ impl Supervisor {
 
         self.log(match result {
             Ok(()) => LogEvent::Deregistered,
-            Err(reason) => LogEvent::NotDeregistered { reason },
+            Err(reason) => LogEvent::DeregistrationFailed { reason },
         });
         if let State::Leaving { ending, .. } = self.state.clone() {
             self.end(ending);

@@ -23,13 +23,13 @@ cluster again: the two clusters refuse each other.
 Restore on one machine only: each restore creates another cluster. Start the other replicas with
 empty directories and --join, and add them with `trimtab cluster add`.
 
-Callers accept the restored routes because their revisions are increased by --jump. To restore the
-same file a second time, use a larger --jump.
+Callers accept the restored routes because their revisions are increased by --bump-revision. To
+restore the same file a second time, use a larger --bump-revision.
 
 Examples:
   trimtab snapshot restore registry.snap --data-dir /var/lib/trimtab
   trimtab snapshot restore registry.snap --data-dir four.data --id 4 --advertise 10.0.0.4:7070
-  trimtab snapshot restore registry.snap --data-dir /var/lib/trimtab --jump 2000000000";
+  trimtab snapshot restore registry.snap --data-dir /var/lib/trimtab --bump-revision 2000000000";
 
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
@@ -50,7 +50,7 @@ pub(super) struct RestoreArgs {
 
     /// Added to all revisions. Must be more than the number of changes since the snapshot
     #[arg(long, value_name = "REVISIONS", default_value_t = REVISION_JUMP, value_parser = clap::value_parser!(u64).range(1..))]
-    jump: u64,
+    bump_revision: u64,
 
     // Not a doc comment, because rustdoc would treat the bracket as a link.
     #[arg(
@@ -59,7 +59,7 @@ pub(super) struct RestoreArgs {
         value_parser = humantime::parse_duration,
         help = "How long the new cluster waits for instances to register before it serves callers. Callers keep their last routes meanwhile [default: 15s]"
     )]
-    settle: Option<Duration>,
+    settle_time: Option<Duration>,
 }
 
 /// The output after the restore.
@@ -89,8 +89,8 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     let plan = RestoreOptions {
         replica_id: args.id,
         advertise: args.advertise.clone(),
-        jump: args.jump,
-        settle: args.settle.unwrap_or(SETTLE),
+        jump: args.bump_revision,
+        settle: args.settle_time.unwrap_or(SETTLE),
     };
     let founded = restore(snapshot, &args.data_dir, &plan).map_err(failure)?;
     output.warnings(&described.warnings());

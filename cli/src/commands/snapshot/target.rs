@@ -48,7 +48,7 @@ impl Target {
     fn stdout() -> Result<Self, CliError> {
         if io::stdout().is_terminal() {
             let message = "a snapshot is binary data, and stdout is a terminal: name a file, or redirect stdout";
-            return Err(CliError::new(ErrorReason::Refused, message));
+            return Err(CliError::new(ErrorReason::Rejected, message));
         }
         Ok(Self::Stream {
             path: None,

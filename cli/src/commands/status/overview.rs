@@ -104,8 +104,8 @@ impl Listing {
                 Cell::styled(format!("{indent}{}", status.service), style),
                 route.into(),
                 ready_cell(totals.ready, totals.instances, status.gone_for()),
-                rate_cell(totals.calls, status.window()),
-                error_cell(totals.calls, totals.errors),
+                rate_cell(totals.requests, status.window()),
+                error_cell(totals.requests, totals.errors),
                 latency_cell(latency),
                 callers_cell(status.callers_confirmed, status.callers),
             ]);
@@ -203,7 +203,7 @@ mod tests {
             totals: Some(ServiceTotals {
                 instances,
                 ready: instances,
-                calls: 10_000,
+                requests: 10_000,
                 errors: 50,
                 ..ServiceTotals::default()
             }),

@@ -69,15 +69,15 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
     let hidden = status.groups.len() - shown.len();
     let mut text = group_table(&shown, status);
 
-    if status.no_instance_calls > 0 {
+    if status.no_instance_requests > 0 {
         let note = format!(
             "calls that failed because no instance accepted them, not in the table: {}",
-            format_count(status.no_instance_calls)
+            format_count(status.no_instance_requests)
         );
         text.push_str(&wrapped("note:", NOTICE, &note));
     }
-    text.push_str(&call_notes(&shown));
-    for note in route::open_calls(status) {
+    text.push_str(&request_notes(&shown));
+    for note in route::in_flight_notes(status) {
         text.push_str(&wrapped("note:", NOTICE, &note));
     }
 
@@ -111,10 +111,11 @@ fn callers(status: &DescribeResponse) -> String {
         ),
     };
 
-    let silent_caller = status
-        .third_party_callers
-        .iter()
-        .find(|caller| caller.profile.is_some_and(|profile| profile.is_silent));
+    let silent_caller = status.third_party_callers.iter().find(|caller| {
+        caller
+            .profile
+            .is_some_and(|profile| profile.lacks_load_reports)
+    });
     let unreported = if status.totals.is_some_and(|totals| totals.is_scraped) {
         "note: callers report nothing, so the calls are from the instances' metrics\n".to_owned()
     } else if let Some(caller) = silent_caller {
@@ -157,8 +158,8 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
             ready_cell(group.ready, group.instances, group.gone_for()),
             percent(group.intended_basis_points).into(),
             observed.unwrap_or(unknown.to_owned()).into(),
-            super::rate_cell(group.calls, status.window()),
-            error_cell(group.calls, group.errors),
+            super::rate_cell(group.requests, status.window()),
+            error_cell(group.requests, group.errors),
             median_cell(group),
             latency_cell(group.latency_p99()),
         ]);
@@ -170,28 +171,28 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
 
 /// Returns the notes below the table of groups. They list the calls that have no column, and the
 /// groups whose latency is estimated or unknown.
-fn call_notes(groups: &[&GroupStatus]) -> String {
+fn request_notes(groups: &[&GroupStatus]) -> String {
     let list_groups = |item: fn(&GroupStatus) -> Option<String>| {
         let items: Vec<String> = groups.iter().filter_map(|group| item(group)).collect();
         items.join(", ")
     };
 
     let client_errors = list_groups(|group| {
-        let percent = group.client_errors as f64 * 100.0 / group.calls.max(1) as f64;
+        let percent = group.client_errors as f64 * 100.0 / group.requests.max(1) as f64;
         (group.client_errors > 0).then(|| format!("{} {percent:.2}%", group.name))
     });
     let unreachable = list_groups(|group| {
-        let calls = format_count(group.unreachable);
-        (group.unreachable > 0).then(|| format!("{} {calls}", group.name))
+        let requests = format_count(group.unreachable);
+        (group.unreachable > 0).then(|| format!("{} {requests}", group.name))
     });
     let direct = list_groups(|group| {
-        let calls = format_count(group.direct_calls);
-        (group.direct_calls > 0).then(|| format!("{} {calls}", group.name))
+        let requests = format_count(group.direct_requests);
+        (group.direct_requests > 0).then(|| format!("{} {requests}", group.name))
     });
     let estimated = list_groups(|group| group.latency_estimate.map(|_| group.name.clone()));
     let unknown = list_groups(|group| {
         let is_known = group.latency_p50.is_some() || group.latency_estimate.is_some();
-        (group.calls > group.errors && group.statuses.is_empty() && !is_known)
+        (group.requests > group.errors && group.statuses.is_empty() && !is_known)
             .then(|| group.name.clone())
     });
 
@@ -236,7 +237,7 @@ fn statuses(status: &DescribeResponse) -> String {
         return String::new();
     }
     // Only the first entries are shown, so failures come first, and among them the most frequent.
-    entries.sort_by_key(|(_, entry)| Reverse((entry.is_failure, entry.calls)));
+    entries.sort_by_key(|(_, entry)| Reverse((entry.is_failure, entry.requests)));
 
     let mut table = Table::new(&["METHOD", "GROUP", "STATUS", ">CALLS", ">OF"]);
     for (group, entry) in entries.into_iter().take(LIST_LENGTH_MAX) {
@@ -244,8 +245,8 @@ fn statuses(status: &DescribeResponse) -> String {
             entry.method.clone().into(),
             group.clone().into(),
             Cell::styled(&entry.status, if entry.is_failure { BAD } else { PLAIN }),
-            format_count(entry.calls).into(),
-            format_count(entry.method_calls).into(),
+            format_count(entry.requests).into(),
+            format_count(entry.method_requests).into(),
         ]);
     }
     table.fit_keeping_end(0, 20);
@@ -356,7 +357,7 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
         "THIS ROUTE",
     ]);
     for caller in &status.third_party_callers {
-        let follows = if !caller.refusal.is_empty() {
+        let follows = if !caller.nack_message.is_empty() {
             Cell::styled("refused", BAD)
         } else if caller.revision < status.route_revision {
             Cell::styled("not yet", NOTICE)
@@ -459,7 +460,7 @@ v43    dark      4/4        0%         -      -       -      -      -
         }
         status.groups[0].client_errors = 990;
         status.groups[1].unreachable = 1_200;
-        status.no_instance_calls = 5;
+        status.no_instance_requests = 5;
         status.groups[1].latency_estimate = Duration::from_millis(800).try_into().ok();
         let shown = plain(&status, false);
         assert!(shown.contains("50.00%  ~800ms"), "{shown}");
@@ -477,7 +478,7 @@ note: latency is unknown, because callers report none: v41
     fn every_line_fits_the_terminal() {
         let mut status = catalog();
         status.groups[0].name = "v41-2026-12-23-build-4711".into();
-        status.groups[0].calls = 1_234_567;
+        status.groups[0].requests = 1_234_567;
         status.groups[0].latency_p99 = Duration::from_secs(12).try_into().ok();
         status.alarms = vec![crate::testing::alarm(
             &"no instance of v41 is ready: all calls go to v42. ".repeat(3),
@@ -507,14 +508,14 @@ note: latency is unknown, because callers report none: v41
 
     #[test]
     fn callers_without_our_client_are_listed_with_how_far_they_are() {
-        let caller = |kind: &str, name: &str, revision, refusal: &str| ThirdPartyCaller {
+        let caller = |kind: &str, name: &str, revision, nack_message: &str| ThirdPartyCaller {
             part_of: String::new(),
             caller_id: String::new(),
             kind: kind.into(),
             name: name.into(),
             replica_id: 2,
             revision,
-            refusal: refusal.into(),
+            nack_message: nack_message.into(),
             profile: None,
         };
         let status = DescribeResponse {

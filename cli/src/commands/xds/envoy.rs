@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use trimtab_server::adapters::xds::call_stats::config::{self as call_stats, extension};
 use trimtab_server::adapters::xds::edge_config::{EdgeConfig, SourceNamespace, Sticky};
+use trimtab_server::adapters::xds::request_stats::config::{self as request_stats, extension};
 use trimtab_server::adapters::xds::resources::{EDGE_LISTENER, edge_filter};
 
 use super::servers::Servers;
@@ -139,11 +139,11 @@ pub(super) fn bootstrap(
 
     if let Some(listen) = args.listen {
         let part_of = if args.gateway.is_some() {
-            Some(call_stats::GATEWAY)
+            Some(request_stats::GATEWAY)
         } else {
             part_of
         };
-        for (field, value) in call_stats::bootstrap_fields(REPORTS, part_of) {
+        for (field, value) in request_stats::bootstrap_fields(REPORTS, part_of) {
             bootstrap[field] = value;
         }
 
@@ -231,7 +231,7 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
         "namespace": args.gateway,
         "listen": dynamic_listen,
         "ingress_listen": args.ingress_listen,
-        "exports_calls": args.listen.is_some(),
+        "exports_requests": args.listen.is_some(),
         "no_methods": args.no_methods,
         "no_bodies": args.no_bodies,
         "group_names": args.group_names,
@@ -255,7 +255,7 @@ fn listener(address: SocketAddr, args: &EnvoyArgs) -> Value {
     let edge = EdgeConfig {
         sticky: header.or(args.sticky_cookie.clone().map(Sticky::Cookie)),
         trusted_proxies: args.trusted_proxies.unwrap_or(0),
-        exports_calls: true,
+        exports_requests: true,
         has_no_methods: args.no_methods,
         has_no_bodies: args.no_bodies,
         ..EdgeConfig::default()

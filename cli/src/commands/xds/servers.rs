@@ -30,7 +30,7 @@ impl Servers {
         if addresses.is_empty() {
             let cause = "no replica answers xDS";
             let hint = "start them with `trimtab serve --xds IP:PORT`, or name them with --servers";
-            return Err(CliError::new(ErrorReason::Refused, cause).hint(hint));
+            return Err(CliError::new(ErrorReason::Rejected, cause).hint(hint));
         }
         if !silent.is_empty() {
             context.output.warn(&format!(

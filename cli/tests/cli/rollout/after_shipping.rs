@@ -18,7 +18,7 @@ fn release_that_fails_after_it_has_shipped_is_rolled_back() {
     releases.registry.until(&status, |status| {
         status["rollout"]["step_elapsed_ms"].as_f64() > Some(20_000.0)
     });
-    until("done");
+    until("completed");
 
     let faults = Faults {
         failed_percent: 30,

@@ -19,10 +19,13 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
     let shipped = releases.expect(0, start);
     let said = ["v2 at 10%", "v2 at 50%", "in effect on 1 of 1 callers"];
     assert_says(&shipped.stderr, &said);
-    let shown = ["catalog: v2 SHIPPED", "[100%]", "passes: failures"];
+    let shown = ["catalog: v2 SHIPPED", "[100%]", "passes: error-rate"];
     assert_says(&shipped.stdout, &shown);
     let all = releases.expect(0, "rollout status catalog --all-signals");
-    assert_says(&all.stdout, &["failures passes failed calls 0.00%", "p95"]);
+    assert_says(
+        &all.stdout,
+        &["error-rate passes failed calls 0.00%", "p95"],
+    );
     assert_says(&shipped.stdout, &["trimtab teardown catalog v1"]);
     assert_eq!(releases.weights("catalog"), only("v2"));
 
@@ -48,7 +51,7 @@ fn failures_of_one_service_roll_back_all_services() {
     let retry = "trimtab rollout start cart=v3 catalog=v2 --retry";
     let shown = [
         "cart=v3 catalog=v2 ROLLED BACK",
-        "failures WORSE failed calls 30.00%",
+        "error-rate WORSE failed calls 30.00%",
         retry,
     ];
     assert_says(&ended.stdout, &shown);
@@ -84,14 +87,14 @@ fn slow_release_is_worse_and_the_message_says_how_to_accept_it() {
     releases
         .registry
         .until(&["rollout", "status", "catalog"], |status| {
-            status["rollout"]["targets"][0]["analysis"]["signals"][0]["answer"] == "worse"
+            status["rollout"]["targets"][0]["analysis"]["signals"][0]["verdict"] == "fail"
         });
     let shown = releases.expect(0, "rollout status catalog").stdout;
     let said = [
         "the mean latency of catalog v2 is 820.0 ms",
         "--threshold",
         "latency WORSE mean 820 ms 20 ms 24 ms",
-        "passes: failures",
+        "passes: error-rate",
     ];
     assert_says(&shown, &said);
     assert!(!shown.contains("evidence"), "{shown}");
@@ -100,16 +103,16 @@ fn slow_release_is_worse_and_the_message_says_how_to_accept_it() {
 #[test]
 fn dry_run_lists_the_signals_with_their_thresholds() {
     let releases = Releases::of(CATALOG);
-    let start = "rollout start catalog v2 --dry-run --threshold latency=1.5x,failures=+2% \
-                 --ignore size,successes:/shop.Cart/Get";
+    let start = "rollout start catalog v2 --dry-run --threshold latency=1.5x,error-rate=+2% \
+                 --ignore response-size,success-rate:/shop.Cart/Get";
     let said = [
-        "failures: failed calls",
+        "error-rate: failed calls",
         "1.5x and +2%",
-        "successes:",
+        "success-rate:",
         "without /shop.Cart/Get",
         "latency:",
         "1.5x and +1ms",
-        "size:",
+        "response-size:",
         "ignored",
     ];
     assert_says(&releases.expect(0, start).stdout, &said);
@@ -133,15 +136,15 @@ fn alarm_about_the_control_or_the_only_release_advises_no_rollback() {
             .until(&["status", "catalog"], |status| find(status).is_some());
         find(&status).unwrap()
     };
-    assert_eq!(alarm("calls_fail")["action"], Value::Null);
+    assert_eq!(alarm("high_error_rate")["action"], Value::Null);
     releases.expect(0, "rollout start catalog v2 --steps 50%");
     let promote = "trimtab rollout promote catalog v2 --all";
     wait_until("the advice to promote", || {
-        let action = alarm("release_fails")["action"].clone();
+        let action = alarm("release_high_error_rate")["action"].clone();
         assert_ne!(action["kind"], "rollback");
         (action["command"] == promote).then_some(())
     });
-    assert_eq!(alarm("calls_fail")["severity"], "critical");
+    assert_eq!(alarm("high_error_rate")["severity"], "critical");
 
     let shown = releases.expect(0, "rollout status catalog").stdout;
     assert_says(&shown, &["rollback: it may do harm"]);
@@ -164,9 +167,9 @@ fn alarm_about_a_change_that_the_plan_accepts_advises_no_rollback() {
     let _caller = Caller::start(&releases, CATALOG, faults);
     releases.expect(
         0,
-        "rollout start catalog v2 --steps 50% --threshold failures=+10%",
+        "rollout start catalog v2 --steps 50% --threshold error-rate=+10%",
     );
-    let is_raised = |status: &Value| status["alarms"][0]["kind"] == "release_fails";
+    let is_raised = |status: &Value| status["alarms"][0]["kind"] == "release_high_error_rate";
     let status = releases.registry.until(&["status", "catalog"], is_raised);
     let command = &status["alarms"][0]["action"]["command"];
     assert_eq!(command, "trimtab rollout status catalog");

@@ -27,7 +27,7 @@ fn bake_with(faults: Faults, code: i32) -> String {
 #[test]
 fn healthy_release_passes() {
     let shown = bake_with(Faults::default(), 0);
-    assert_says(&shown, &["catalog: v2 PASSED", "passes: failures"]);
+    assert_says(&shown, &["catalog: v2 PASSED", "passes: error-rate"]);
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn failing_release_is_rolled_back() {
         failed_percent: 30,
         ..Faults::default()
     };
-    let said = ["failures WORSE", "trimtab canary catalog v2 --retry"];
+    let said = ["error-rate WORSE", "trimtab canary catalog v2 --retry"];
     assert_says(&bake_with(faults, ROLLED_BACK), &said);
 }
 
@@ -80,7 +80,7 @@ fn failed_bake_keeps_the_way_back_without_an_alarm() {
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
     releases.expect(HELD, "bake catalog v2 --for 30s --report-only");
-    releases.expect_error(1, "refused", "switch catalog v2");
+    releases.expect_error(1, "rejected", "switch catalog v2");
 
     releases.expect(0, "switch catalog v2 --force");
     let refused = releases.expect(1, "teardown catalog v1 --dry-run");
@@ -111,7 +111,7 @@ fn release_with_all_calls_is_not_its_own_baseline() {
 
     let done = releases.expect(HELD, "bake catalog v2 --for 6s");
     assert_says(&done.stdout, &["needs a baseline"]);
-    releases.expect_error(1, "refused", "teardown catalog --replaced-by v2");
+    releases.expect_error(1, "rejected", "teardown catalog --replaced-by v2");
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn teardown_removes_every_replaced_release_after_the_switch() {
     let releases = Releases::of(CATALOG);
     releases.expect(0, "shift catalog v1=50 v2=50");
     releases.expect(0, "canary catalog v3 --share 20%");
-    releases.expect_error(1, "refused", "teardown catalog --replaced-by v3");
+    releases.expect_error(1, "rejected", "teardown catalog --replaced-by v3");
 
     releases.expect(0, "switch catalog v3");
     for groups in [json!(["v1", "v2"]), json!([])] {

@@ -12,7 +12,8 @@ use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
 use trimtab_proto::v1::{
-    Ack, CallCount, GroupLoad, Hello, LoadReports, MethodCalls, Route, Subscribe, WatchRequest,
+    Ack, GroupLoad, Hello, LoadReports, MethodRequests, RequestCount, Route, Subscribe,
+    WatchRequest,
 };
 use trimtab_proto::view::decode;
 
@@ -21,7 +22,7 @@ use super::Releases;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The calls to each service in one report.
-const CALLS: u32 = 2_000;
+const REQUESTS: u32 = 2_000;
 
 const USUAL_LATENCY: Duration = Duration::from_millis(20);
 
@@ -50,7 +51,7 @@ impl Caller {
             let status = ["status", service];
             let registry = &releases.registry;
             registry.until(&status, |status| {
-                status["totals"]["calls"].as_u64() > Some(0)
+                status["totals"]["requests"].as_u64() > Some(0)
             });
         }
         Self { _runtime: runtime }
@@ -103,26 +104,26 @@ fn loads(routes: &BTreeMap<String, Route>, faults: Faults) -> LoadReports {
                 ..Faults::default()
             };
             let faults = if is_faulty { faults } else { of_control };
-            let calls = CALLS * weight.basis_points / 10_000;
+            let requests = REQUESTS * weight.basis_points / 10_000;
             let latency = USUAL_LATENCY + faults.added_latency;
             let mut latency_buckets = vec![0; bucket(latency)];
-            latency_buckets.push(calls);
-            let counts = vec![CallCount {
-                calls: calls.into(),
-                latency_micros: (latency * calls).as_micros() as u64,
-                response_bytes: (100 * calls).into(),
-                ..CallCount::default()
+            latency_buckets.push(requests);
+            let counts = vec![RequestCount {
+                requests: requests.into(),
+                latency_micros: (latency * requests).as_micros() as u64,
+                response_bytes: (100 * requests).into(),
+                ..RequestCount::default()
             }];
             reports.loads.push(GroupLoad {
-                methods: vec![MethodCalls {
+                methods: vec![MethodRequests {
                     method: "other".to_owned(),
                     counts,
                 }],
                 service: service.clone(),
                 group: weight.group.clone(),
-                calls: calls.into(),
-                errors: (calls * faults.failed_percent / 100).into(),
-                latency_total: (latency * calls).try_into().ok(),
+                requests: requests.into(),
+                errors: (requests * faults.failed_percent / 100).into(),
+                latency_total: (latency * requests).try_into().ok(),
                 latency_buckets,
                 ..GroupLoad::default()
             });

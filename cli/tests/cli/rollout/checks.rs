@@ -20,7 +20,7 @@ fn check_runs_after_each_step_and_its_output_stays_out_of_the_json() {
     let job = releases.job(&(start() + " --output json"), Some(check));
     let shipped = job.expect(0);
     let rollout = &shipped.json()["rollout"];
-    assert_eq!(rollout["state"], "done");
+    assert_eq!(rollout["state"], "completed");
     let id = &rollout["id"];
     let checks = format!("{id} catalog v2 10% {id} catalog v2 50%");
     let (events, output): (Vec<&str>, Vec<&str>) = shipped
@@ -119,6 +119,6 @@ fn unknown_name_of_a_signal_is_refused_with_the_known_ones() {
     let refused = Releases::of(&["catalog"]).expect(2, "rollout start catalog v2 --ignore speed");
     assert_says(
         &refused.stderr,
-        &["failures, successes, responses", "speed"],
+        &["error-rate, success-rate, responses", "speed"],
     );
 }

@@ -49,7 +49,7 @@ fn steps_may_end_with_all_calls() {
 fn flag_overrules_the_plan_file() {
     let releases = Releases::of(CATALOG);
     let file = releases.registry.beside("plan.toml");
-    let text = "steps = [5, 50]\nstep_time = '2m'\nbake = '15m'\nignore = ['size']\n";
+    let text = "steps = [5, 50]\nstep_time = '2m'\nbake = '15m'\nignore = ['response-size']\n";
     fs::write(&file, text).unwrap();
 
     releases.expect(
@@ -60,27 +60,30 @@ fn flag_overrules_the_plan_file() {
     assert_eq!(plan["steps_basis_points"], json!([500, 5_000]));
     assert_eq!(plan["step_time_ms"], 120e3);
     assert_eq!(plan["bake_ms"], 1_200e3);
-    assert_eq!(plan["ignore"], json!([{"signal": "size", "scope": ""}]));
+    assert_eq!(
+        plan["ignore"],
+        json!([{"signal": "response-size", "scope": ""}])
+    );
 }
 
 #[test]
 fn signal_flags_become_typed_plan_rules() {
     let releases = Releases::of(CATALOG);
-    let start = "rollout start catalog v2 --threshold latency=1.5x,cpu=+2ms,failures=+0.5%,size=+9 \
-                 --ignore successes:/shop.Cart/Get --counter must-not-fall=orders_total";
+    let start = "rollout start catalog v2 --threshold latency=1.5x,cpu=+2ms,error-rate=+0.5%,response-size=+9 \
+                 --ignore success-rate:/shop.Cart/Get --counter must-not-fall=orders_total";
     releases.expect(0, start);
 
     let plan = &releases.rollout()["plan"];
     let thresholds = json!([
         {"signal": "latency", "limit": {"ratio": 1.5}},
         {"signal": "cpu", "limit": {"margin_ms": 2.0}},
-        {"signal": "failures", "limit": {"margin_percent": 0.5}},
-        {"signal": "size", "limit": {"margin": 9.0}},
+        {"signal": "error-rate", "limit": {"margin_percent": 0.5}},
+        {"signal": "response-size", "limit": {"margin": 9.0}},
     ]);
     assert_eq!(plan["thresholds"], thresholds);
     assert_eq!(
         plan["ignore"],
-        json!([{"signal": "successes", "scope": "/shop.Cart/Get"}])
+        json!([{"signal": "success-rate", "scope": "/shop.Cart/Get"}])
     );
     assert_eq!(
         plan["counters"],
@@ -117,7 +120,7 @@ fn teardown_keeps_the_way_back_while_the_new_release_fails() {
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
 
-    let refused = releases.expect(1, "teardown catalog v1 --quiet 1s --wait");
+    let refused = releases.expect(1, "teardown catalog v1 --idle-for 1s --wait");
     let said = [
         "30.0% of the",
         "trimtab rollback catalog v2",
@@ -126,7 +129,10 @@ fn teardown_keeps_the_way_back_while_the_new_release_fails() {
     assert_says(&refused.stderr, &said);
 
     // A rollback does not return to v3, and the flag does not allow the release with weight.
-    releases.expect(0, "teardown catalog v3 --quiet 1s --wait");
-    releases.expect_error(1, "refused", "teardown catalog v2 --ignore-alarms");
-    releases.expect(0, "teardown catalog v1 --quiet 1s --wait --ignore-alarms");
+    releases.expect(0, "teardown catalog v3 --idle-for 1s --wait");
+    releases.expect_error(1, "rejected", "teardown catalog v2 --ignore-alarms");
+    releases.expect(
+        0,
+        "teardown catalog v1 --idle-for 1s --wait --ignore-alarms",
+    );
 }

@@ -17,7 +17,7 @@ const GUIDE: &str = include_str!("../../../../docs/guides/script.md");
 /// A bake of this length has intervals of one second, and needs a baseline of 36 seconds.
 const BAKE_TIME: &str = "12s";
 const BASELINE: Duration = Duration::from_secs(42);
-const CALLS_PER_SECOND: u64 = 80;
+const REQUESTS_PER_SECOND: u64 = 80;
 
 /// Other tests share the cores, so only a large difference of the latency has a meaning.
 const THRESHOLD: &str = "--threshold=latency=+200ms";
@@ -47,7 +47,7 @@ impl Deploy {
         let old = serve("v1", "");
         let new = serve("v2", faults);
 
-        let line = format!("demo caller catalog --rate {CALLS_PER_SECOND}");
+        let line = format!("demo caller catalog --rate {REQUESTS_PER_SECOND}");
         let caller = registry.start_command(&words(&line));
         // The caller prints a line for each call.
         caller.line();
@@ -139,7 +139,7 @@ fn stale_job_changes_nothing() {
 #[test]
 fn failing_release_is_rolled_back() {
     let output = Deploy::start("--fail 20%").expect(ROLLED_BACK, "v1");
-    assert_says(&output, &["failures WORSE"]);
+    assert_says(&output, &["error-rate WORSE"]);
     assert!(!output.contains("v2 PASSED"), "{output}");
 }
 

@@ -42,7 +42,7 @@ fn operator_pauses_resumes_promotes_and_aborts() {
     );
     releases.expect(0, "rollout abort catalog");
     releases.expect_error(1, "replaced", promote);
-    releases.expect_error(1, "refused", "rollout resume catalog");
+    releases.expect_error(1, "rejected", "rollout resume catalog");
     assert_eq!(releases.weights("catalog"), only("v1"));
     let history = releases.expect(0, "history catalog").stdout;
     assert_says(&history, &["rollback", "rollout: v2 paused", "bob: lunch"]);
@@ -78,7 +78,7 @@ fn wrong_plan_is_refused_with_its_flag() {
     }
     for malformed in [
         "--threshold latency=2",
-        "--ignore size:",
+        "--ignore response-size:",
         "--counter orders",
     ] {
         releases.expect(2, &format!("rollout start catalog v2 {malformed}"));
@@ -86,7 +86,7 @@ fn wrong_plan_is_refused_with_its_flag() {
     let usage = releases.expect(2, "rollout start catalog v2 --check true --no-wait");
     assert_says(&usage.stderr, &["--check"]);
     releases.expect_error(1, "not_found", "rollout start catalog v9");
-    releases.expect_error(1, "refused", "rollout start catalog v1");
+    releases.expect_error(1, "rejected", "rollout start catalog v1");
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
 

@@ -98,8 +98,8 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
     assert!(!last.to_string().contains("secret"), "{last}");
 
     for (command, kind) in [
-        ("drain catalog a --force", "alarm.began"),
-        ("undrain catalog a", "alarm.ended"),
+        ("drain catalog a --force", "alarm.firing"),
+        ("undrain catalog a", "alarm.resolved"),
     ] {
         let done = registry.run(&words(&format!("instance {command}")));
         assert_eq!(done.code, Some(0), "{}", done.stderr);
@@ -181,7 +181,7 @@ fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
     assert!(!text.contains("<!") && !text.contains("@all"), "{text}");
     assert_eq!(next_text(), text);
     assert!(paused.elapsed() >= Duration::from_secs(3));
-    let has_alarm = |status: &Value| status["alarms"].to_string().contains("webhook_fails");
+    let has_alarm = |status: &Value| status["alarms"].to_string().contains("webhook_failing");
     registry.until(&["cluster", "status"], |status| {
         status["alarms"]
             .to_string()

@@ -74,7 +74,7 @@ fn zeros_at_the_end_of_the_log_are_reported_and_the_rest_can_be_restored() {
 #[test]
 fn wrong_bit_in_an_entry_that_the_snapshot_covers_does_not_prevent_a_save() {
     let mut registry = Harness::replicas(1)
-        .flags(&["--snapshot-every", "5"])
+        .flags(&["--snapshot-count", "5"])
         .spawn(TRIMTAB);
     register(&registry, 9001..9008);
     let (data, file) = (

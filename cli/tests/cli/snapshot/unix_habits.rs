@@ -45,7 +45,7 @@ fn force_writes_through_a_link() {
     symlink("monday.snap", &link).unwrap();
     registry
         .run(&["snapshot", "save", &link, "--output=json"])
-        .assert_error(1, "refused");
+        .assert_error(1, "rejected");
     registry.json(&["snapshot", "save", &link, "--force"]);
     assert!(Path::new(&link).is_symlink());
     assert_eq!(json(&["snapshot", "inspect", &file])["instances"], 2);

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use http::{request, response};
 
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
-use crate::load_report::{GroupLoad, OpenCall, Upload};
-use crate::metrics::CallCounters;
+use crate::load_report::{GroupLoad, InFlightRequest, Upload};
+use crate::metrics::RequestCounters;
 use crate::outcome::Outcome;
 use crate::sticky::Bucket;
 use crate::view::InstanceStatus;
@@ -61,7 +61,7 @@ pub struct Endpoint<C> {
     pub(crate) group_load: Arc<GroupLoad>,
     /// Counters of calls to this instance. `None` unless the process counts calls for each
     /// instance.
-    pub(crate) metrics: Option<CallCounters>,
+    pub(crate) metrics: Option<RequestCounters>,
 }
 
 impl<C> Endpoint<C> {
@@ -98,34 +98,34 @@ impl<C: Connection> Endpoint<C> {
         self.stats().outliers.is_ejected()
     }
 
-    /// Records the start of a call. [`Endpoint::call_ended`] must follow. A call that does not
+    /// Records the start of a call. [`Endpoint::request_ended`] must follow. A call that does not
     /// follow the weights does not count for shares and rollouts.
-    pub fn call_started(
+    pub fn request_started(
         &self,
         request: Option<&request::Parts>,
         bucket: Option<Bucket>,
         follows_weights: bool,
         now: Instant,
-    ) -> OpenCall {
-        self.stats().call_started();
+    ) -> InFlightRequest {
+        self.stats().request_started();
         self.group_load
-            .call_started(&self.id, request, bucket, follows_weights, now)
+            .request_started(&self.id, request, bucket, follows_weights, now)
     }
 
     /// Links an attempt to its streamed body, so the endpoint isn't blamed for the body's problems.
-    pub fn track_upload(&self, call: &mut OpenCall, upload: Arc<Upload>) {
+    pub fn track_upload(&self, call: &mut InFlightRequest, upload: Arc<Upload>) {
         self.group_load.track_upload(call, upload);
     }
 
     /// Records that an attempt is retried after it has already ended as a failure.
-    pub fn call_retried(&self) {
-        self.group_load.call_retried();
+    pub fn request_retried(&self) {
+        self.group_load.request_retried();
     }
 
     /// Records the time from the start of a call to the response headers. Call it only if the
     /// response is not a failure of the endpoint. The time after the headers depends on the
     /// request, so it is not recorded.
-    pub fn response_started(&self, call: &mut OpenCall, now: Instant) {
+    pub fn response_started(&self, call: &mut InFlightRequest, now: Instant) {
         self.group_load.response_started(&self.id, call, now);
         let latency = now.saturating_duration_since(call.started);
         self.stats().latency().record(now, latency);
@@ -135,7 +135,7 @@ impl<C: Connection> Endpoint<C> {
     /// [`Endpoint::response_started`]. `random` returns a number from 0 to 1.
     pub fn sample_response(
         &self,
-        call: &mut OpenCall,
+        call: &mut InFlightRequest,
         head: &response::Parts,
         random: impl FnOnce() -> f64,
     ) {
@@ -149,11 +149,11 @@ impl<C: Connection> Endpoint<C> {
     /// Returns whether the endpoint has just reached the limit of consecutive failures. Then call
     /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) soon.
     #[must_use = "the endpoint may have to be ejected"]
-    pub fn call_ended(&self, call: &OpenCall, outcome: Outcome, now: Instant) -> bool {
+    pub fn request_ended(&self, call: &InFlightRequest, outcome: Outcome, now: Instant) -> bool {
         let outcome = call.attribute(outcome, now);
         let stats = self.stats();
-        stats.call_ended();
-        self.group_load.call_ended(&self.id, call, outcome, now);
+        stats.request_ended();
+        self.group_load.request_ended(&self.id, call, outcome, now);
         if outcome == Outcome::NotSent {
             return false;
         }

@@ -22,7 +22,7 @@ use crate::balance::subset::{Health, SubsetSelector};
 use crate::balance::unreachable::{UnreachableCounter, UnreachableGroups};
 use crate::caller_info::CallerInfo;
 use crate::load_report::Loads;
-use crate::metrics::{CallCounters, EndpointSetMetrics};
+use crate::metrics::{EndpointSetMetrics, RequestCounters};
 use crate::view::{Group, Instance, InstanceStatus, View};
 
 mod report;
@@ -275,7 +275,7 @@ impl<C: Connection> EndpointSet<C> {
         group
             .instances
             .iter()
-            .filter(|instance| instance.status.takes_calls())
+            .filter(|instance| instance.status.takes_requests())
             .filter_map(candidate)
             .collect()
     }
@@ -299,7 +299,7 @@ impl<C: Connection> EndpointSet<C> {
                 | (InstanceStatus::Draining, _) => Health::NotConnected,
                 (InstanceStatus::Ready, _) => Health::Alive,
                 (InstanceStatus::Suspect | InstanceStatus::Retained, _) => Health::LastResort,
-                (InstanceStatus::Starting, _) => Health::TakesNoCalls,
+                (InstanceStatus::Starting, _) => Health::TakesNoRequests,
             }
         };
 
@@ -413,7 +413,7 @@ impl<C: Connection> EndpointSet<C> {
         known: Option<&Endpoint<C>>,
         group: &Group,
         instance: &Instance,
-    ) -> Option<CallCounters> {
+    ) -> Option<RequestCounters> {
         if let Some(known) = known
             && known.group == group.name
             && known.metrics.is_some()
@@ -423,7 +423,7 @@ impl<C: Connection> EndpointSet<C> {
 
         self.caller
             .instance_metrics
-            .then(|| CallCounters::for_instance(&self.service, &group.name, &instance.id))
+            .then(|| RequestCounters::for_instance(&self.service, &group.name, &instance.id))
     }
 
     /// Returns whether an endpoint was ejected, or an ejection ended.

@@ -134,11 +134,11 @@ impl EndpointStats {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn call_started(&self) {
+    pub(crate) fn request_started(&self) {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn call_ended(&self) {
+    pub(crate) fn request_ended(&self) {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 

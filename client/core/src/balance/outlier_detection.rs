@@ -33,7 +33,7 @@ const EJECTION_JITTER: f64 = 0.1;
 /// The minimum number of endpoints whose success rates are compared, and the minimum number of
 /// calls to each.
 const RATE_ENDPOINTS_MIN: usize = 5;
-const RATE_CALLS_MIN: u32 = 100;
+const RATE_REQUESTS_MIN: u32 = 100;
 
 /// An outlier's success rate is at least this many standard deviations below the mean.
 const RATE_DEVIATIONS: f64 = 1.9;
@@ -285,9 +285,9 @@ fn success_rate_outliers<'h, 'a>(hosts: &'h [Host<'a>]) -> Vec<(&'h Host<'a>, Ej
     let mut groups: BTreeMap<&Arc<str>, Vec<(&'h Host<'a>, f64)>> = BTreeMap::new();
     for host in hosts.iter().filter(|host| host.is_serving) {
         let (successes, failures) = host.counters.interval();
-        let calls = successes.saturating_add(failures);
-        if calls >= RATE_CALLS_MIN {
-            let rate = f64::from(successes) / f64::from(calls);
+        let requests = successes.saturating_add(failures);
+        if requests >= RATE_REQUESTS_MIN {
+            let rate = f64::from(successes) / f64::from(requests);
             groups.entry(host.group).or_default().push((host, rate));
         }
     }

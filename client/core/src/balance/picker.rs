@@ -53,7 +53,7 @@ struct BucketOwner {
     /// The place of the group in the route's order of buckets.
     rank: usize,
     weight: u32,
-    takes_calls: bool,
+    takes_requests: bool,
 }
 
 impl<T> Default for Picker<T> {
@@ -91,7 +91,7 @@ impl<T> Picker<T> {
             .map(|group| BucketOwner {
                 rank: rank(config.bucket_order, &group.name),
                 weight: group.weight,
-                takes_calls: fallback.uses(group),
+                takes_requests: fallback.uses(group),
             })
             .collect();
 
@@ -109,7 +109,7 @@ impl<T> Picker<T> {
                 let buckets = hash_buckets(weights.iter().map(|weight| BucketOwner {
                     rank: 0,
                     weight: *weight,
-                    takes_calls: true,
+                    takes_requests: true,
                 }));
                 (weights, buckets)
             }
@@ -350,7 +350,7 @@ fn hash_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
     let mut positions = 0..;
     let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups
         .map(|group| {
-            let position = if group.takes_calls {
+            let position = if group.takes_requests {
                 positions.next()
             } else {
                 None

@@ -121,17 +121,17 @@ proptest! {
         let whole: u32 = capacities.values().sum();
         let is_enough = !preferred.is_empty() && preferred_capacity * 2 >= whole;
         let (picker, mut rng) = (picker(vec![group]), rng());
-        let mut calls = BTreeMap::<usize, u32>::new();
+        let mut requests = BTreeMap::<usize, u32>::new();
         for _ in 0..20_000 {
             if let Some(endpoint) = pick(&picker, 0, &mut rng) {
-                *calls.entry(endpoint.number).or_default() += 1;
-                endpoint.stats.call_started();
+                *requests.entry(endpoint.number).or_default() += 1;
+                endpoint.stats.request_started();
             }
         }
-        prop_assert!(!is_enough || calls.keys().all(|number| preferred.contains(number)));
-        for (number, calls) in calls {
+        prop_assert!(!is_enough || requests.keys().all(|number| preferred.contains(number)));
+        for (number, requests) in requests {
             let fair = f64::from(capacities[&number]) / f64::from(whole);
-            let share = f64::from(calls) / 20_000.0;
+            let share = f64::from(requests) / 20_000.0;
             prop_assert!(share <= fair * 2.0 + 0.01, "{share} of {fair}");
         }
     }
@@ -146,12 +146,16 @@ fn zoned_group(zones: &[&str]) -> CandidateGroup<Fake> {
 }
 
 /// Calls of a caller in zone `x`, by endpoint.
-fn calls_from_x(group: CandidateGroup<Fake>, balancing: Balancing, calls: usize) -> Vec<usize> {
+fn requests_from_x(
+    group: CandidateGroup<Fake>,
+    balancing: Balancing,
+    requests: usize,
+) -> Vec<usize> {
     let (mut config, mut rng) = (config(balancing), rng());
     config.zone = Some("x");
     let mut counts = vec![0; group.candidates.len()];
     let picker = Picker::new(vec![group], &config, &mut PickerState::default(), &mut rng);
-    for _ in 0..calls {
+    for _ in 0..requests {
         counts[pick(&picker, 0, &mut rng).unwrap().number] += 1;
     }
     counts
@@ -161,7 +165,7 @@ fn calls_from_x(group: CandidateGroup<Fake>, balancing: Balancing, calls: usize)
 fn zone_keeps_the_calls_it_has_capacity_for() {
     for balancing in [Balancing::LeastLoaded, Balancing::RoundRobin] {
         let group = zoned_group(&["x", "y", "y", "y", "z", "z", "z"]);
-        let counts = calls_from_x(group, balancing, 70_000);
+        let counts = requests_from_x(group, balancing, 70_000);
         // Zone x has 1/7 of the capacity and 1/3 of the callers. So 3/7 of its calls stay.
         assert!(counts[0].abs_diff(30_000) < 700, "{counts:?}");
         for count in &counts[1..] {
@@ -178,7 +182,7 @@ fn ejected_and_suspect_endpoints_keep_to_zones() {
             (candidate.is_ready, candidate.is_ejected) = (is_ready, is_ejected);
         }
         assert_eq!(
-            calls_from_x(group, Balancing::LeastLoaded, 1_000),
+            requests_from_x(group, Balancing::LeastLoaded, 1_000),
             [1_000, 0]
         );
     }
@@ -186,7 +190,7 @@ fn ejected_and_suspect_endpoints_keep_to_zones() {
 
 #[test]
 fn calls_leave_a_zone_without_endpoints() {
-    let counts = calls_from_x(zoned_group(&["y", "z", "z"]), Balancing::LeastLoaded, 3_000);
+    let counts = requests_from_x(zoned_group(&["y", "z", "z"]), Balancing::LeastLoaded, 3_000);
     assert_eq!(counts.iter().sum::<usize>(), 3_000);
 }
 

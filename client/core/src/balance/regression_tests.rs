@@ -62,12 +62,12 @@ fn new_endpoint_does_not_get_all_calls() {
             for old in &group.candidates[..endpoints - 1] {
                 let latency = Duration::from_millis(20);
                 old.stats.latency().record(Instant::now(), latency);
-                old.stats.call_started();
+                old.stats.request_started();
             }
             let picker = Picker::new(vec![group], &config(balancing), &mut state, &mut rng);
-            let calls = (0..endpoints * 10)
+            let requests = (0..endpoints * 10)
                 .filter(|_| pick(&picker, 0, &mut rng).unwrap().number == endpoints - 1);
-            let to_new = calls.count();
+            let to_new = requests.count();
             // Each pick compares two random endpoints. The new endpoint wins, and takes part in 2
             // of `endpoints` picks.
             let most = if balancing == Balancing::RoundRobin {

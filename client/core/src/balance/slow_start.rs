@@ -37,7 +37,7 @@ impl SlowStart {
 
         let known: BTreeSet<(&str, &str)> = current
             .instances()
-            .filter(|instance| instance.status.takes_calls())
+            .filter(|instance| instance.status.takes_requests())
             .map(|instance| (&*instance.id, &*instance.address))
             .collect();
 

@@ -25,7 +25,7 @@ pub(crate) enum Health {
     /// SUSPECT or retained.
     LastResort,
     /// STARTING.
-    TakesNoCalls,
+    TakesNoRequests,
 }
 
 impl SubsetSelector {
@@ -64,13 +64,13 @@ impl SubsetSelector {
                     free -= 1;
                 }
                 Health::NotConnected => selected[position] = true,
-                Health::LastResort | Health::TakesNoCalls => not_ready.push(position),
+                Health::LastResort | Health::TakesNoRequests => not_ready.push(position),
             }
         }
 
         // If not all fit, a last resort is worth more than an endpoint that takes no calls. The
         // sort is stable, so the rank decides within each kind.
-        not_ready.sort_by_key(|position| endpoints[*position].1 == Health::TakesNoCalls);
+        not_ready.sort_by_key(|position| endpoints[*position].1 == Health::TakesNoRequests);
         not_ready.truncate(free.saturating_add(*spare));
         *spare -= not_ready.len().saturating_sub(free);
         for position in not_ready {
@@ -147,7 +147,7 @@ mod tests {
         let health = |n: usize| match n {
             0..5 => Health::Alive,
             5..15 => Health::LastResort,
-            _ => Health::TakesNoCalls,
+            _ => Health::TakesNoRequests,
         };
         let all = ids.iter().enumerate();
         let all: Vec<_> = all.map(|(n, id)| (id, health(n))).collect();

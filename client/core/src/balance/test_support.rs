@@ -146,11 +146,14 @@ pub(crate) fn pick<'a>(
     picker.pick(group, None, |_| true, Instant::now(), rng)
 }
 
-/// How many of `calls` each group got.
-pub(crate) fn calls_by_group(picker: &Picker<Fake>, calls: usize) -> BTreeMap<&'static str, usize> {
+/// How many of `requests` each group got.
+pub(crate) fn requests_by_group(
+    picker: &Picker<Fake>,
+    requests: usize,
+) -> BTreeMap<&'static str, usize> {
     let mut rng = rng();
     let mut counts = BTreeMap::new();
-    for _ in 0..calls {
+    for _ in 0..requests {
         let group = picker.next_group().unwrap();
         let endpoint = pick(picker, group, &mut rng).unwrap();
         assert!(endpoint.stats.is_connected());

@@ -91,7 +91,7 @@ impl UnreachableCounter {
         if let Some(Some(group)) = group.and_then(|group| self.groups.get(group))
             && group.grace_ends <= now
         {
-            group.load.call_unreachable();
+            group.load.request_unreachable();
         }
     }
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use http::{request, response};
-use trimtab_proto::calls::{self, BUCKET_SETS, Status};
 use trimtab_proto::latency::Latencies;
-use trimtab_proto::v1::{MethodCalls, ResponseSamples};
+use trimtab_proto::requests::{self, BUCKET_SETS, Status};
+use trimtab_proto::v1::{MethodRequests, ResponseSamples};
 
 use crate::load_report::methods::{Key, Methods};
 use crate::load_report::samples::{Sample, Sampling};
@@ -36,7 +36,7 @@ pub(crate) struct GroupLoad {
 struct State {
     /// Calls that have started and not ended. A streaming call counts until its response body ends.
     in_flight: u32,
-    last_call: Option<Instant>,
+    last_request: Option<Instant>,
     waits: Waits,
     /// Whether anything changed since the last report.
     has_changed: bool,
@@ -47,10 +47,10 @@ struct State {
 /// Calls to one group since the last report.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
-    pub(crate) calls: u64,
+    pub(crate) requests: u64,
     pub(crate) errors: Errors,
     pub(crate) unreachable: u64,
-    pub(crate) fallback_calls: u64,
+    pub(crate) fallback_requests: u64,
     pub(crate) fallback_errors: u64,
     pub(crate) retried: u64,
     pub(crate) latency_total: Duration,
@@ -63,7 +63,7 @@ pub(crate) struct Counts {
 /// Calls to one instance. Each field means the same as the field of that name in [`Counts`].
 #[derive(Debug, Default)]
 pub(crate) struct InstanceCounts {
-    pub(crate) calls: u64,
+    pub(crate) requests: u64,
     pub(crate) errors: Errors,
     pub(crate) latency_total: Duration,
 }
@@ -84,16 +84,16 @@ pub(crate) struct GroupReport {
     /// Whether rules routed these calls.
     pub(crate) by_rule: bool,
     pub(crate) counts: Counts,
-    pub(crate) methods: Vec<MethodCalls>,
+    pub(crate) methods: Vec<MethodRequests>,
     /// The time since the last call started or ended. `None`: no call yet.
-    pub(crate) last_call_age: Option<Duration>,
+    pub(crate) last_request_age: Option<Duration>,
     /// All calls in flight to the group, whatever routed them.
     pub(crate) in_flight: u32,
 }
 
 /// An attempt of a call that has started and not ended.
 #[derive(Debug)]
-pub struct OpenCall {
+pub struct InFlightRequest {
     pub(crate) started: Instant,
     /// The time until the headers of a response that is not a failure.
     pub(crate) latency: Option<Duration>,
@@ -137,18 +137,18 @@ impl GroupLoad {
         }
     }
 
-    /// Records the start of a call. [`GroupLoad::call_ended`] must follow.
-    pub(crate) fn call_started(
+    /// Records the start of a call. [`GroupLoad::request_ended`] must follow.
+    pub(crate) fn request_started(
         &self,
         instance: &Arc<str>,
         request: Option<&request::Parts>,
         bucket: Option<Bucket>,
         follows_weights: bool,
         started: Instant,
-    ) -> OpenCall {
+    ) -> InFlightRequest {
         let mut state = self.state();
         state.in_flight += 1;
-        state.last_call = Some(started);
+        state.last_request = Some(started);
         state.has_changed = true;
 
         let bucket_set = bucket.map(|bucket| (bucket.number() % u16::from(BUCKET_SETS)) as u8);
@@ -165,7 +165,7 @@ impl GroupLoad {
             Phase::Fallback
         };
 
-        OpenCall {
+        InFlightRequest {
             started,
             latency: None,
             status: Status::OK,
@@ -178,14 +178,19 @@ impl GroupLoad {
         }
     }
 
-    pub(crate) fn track_upload(&self, call: &mut OpenCall, upload: Arc<Upload>) {
+    pub(crate) fn track_upload(&self, call: &mut InFlightRequest, upload: Arc<Upload>) {
         if let Phase::Waiting(key) = call.phase {
             self.state().waits.track_upload(key, Arc::clone(&upload));
         }
         call.upload = Some(upload);
     }
 
-    pub(crate) fn response_started(&self, instance: &str, call: &mut OpenCall, now: Instant) {
+    pub(crate) fn response_started(
+        &self,
+        instance: &str,
+        call: &mut InFlightRequest,
+        now: Instant,
+    ) {
         call.latency = Some(now.saturating_duration_since(call.started));
         if let Phase::Waiting(key) = call.phase {
             let waits = &mut self.state().waits;
@@ -201,7 +206,7 @@ impl GroupLoad {
     pub(crate) fn sample_response(
         &self,
         group: &str,
-        call: &mut OpenCall,
+        call: &mut InFlightRequest,
         head: &response::Parts,
         now: Instant,
         random: impl FnOnce() -> f64,
@@ -216,10 +221,10 @@ impl GroupLoad {
         }
     }
 
-    pub(crate) fn call_ended(
+    pub(crate) fn request_ended(
         &self,
         instance: &Arc<str>,
-        call: &OpenCall,
+        call: &InFlightRequest,
         outcome: Outcome,
         now: Instant,
     ) {
@@ -232,7 +237,7 @@ impl GroupLoad {
         state.in_flight = state.in_flight.saturating_sub(1);
         state.has_changed = true;
         if outcome != Outcome::NotSent {
-            state.last_call = Some(now);
+            state.last_request = Some(now);
         }
 
         if let Some(status) = state.end(instance, call, outcome, now) {
@@ -240,12 +245,13 @@ impl GroupLoad {
             let latency = call.latency.unwrap_or(duration);
 
             let class = status.outcome();
-            let counts_for_instance =
-                class != calls::Outcome::Success || self.counts_instances.load(Ordering::Relaxed);
+            let counts_for_instance = class != requests::Outcome::Success
+                || self.counts_instances.load(Ordering::Relaxed);
             state
                 .counts
                 .add(counts_for_instance.then_some(instance), class, latency);
-            state.counts.retried += u64::from(call.is_retried && class == calls::Outcome::Failure);
+            state.counts.retried +=
+                u64::from(call.is_retried && class == requests::Outcome::Failure);
 
             let count = state.methods.count(call.key, status);
             count.latency_micros += latency.as_micros() as u64;
@@ -261,14 +267,14 @@ impl GroupLoad {
     fn compare_sample(
         &self,
         instance: &str,
-        call: &OpenCall,
+        call: &InFlightRequest,
         outcome: Outcome,
     ) -> Option<ResponseSamples> {
         let sample = call.sample.as_ref()?;
         let status = call.final_status(outcome)?;
         let is_answer = matches!(
             status.outcome(),
-            calls::Outcome::Success | calls::Outcome::Redirect
+            requests::Outcome::Success | requests::Outcome::Redirect
         );
         if !is_answer {
             return None;
@@ -282,20 +288,20 @@ impl GroupLoad {
             instance_id: instance.to_owned(),
             has_fields: comparison.has_fields,
             is_compressed: comparison.is_compressed,
-            lost_traits: comparison.lost,
+            missing_features: comparison.lost,
             responses: 0,
         })
     }
 
     /// Records that the request of a failed attempt has another attempt, after the first has ended.
-    pub(crate) fn call_retried(&self) {
+    pub(crate) fn request_retried(&self) {
         let mut state = self.state();
         state.counts.retried += 1;
         state.has_changed = true;
     }
 
     /// Records a call that a rule gave to this group, and that no instance accepted.
-    pub(super) fn call_refused(&self) {
+    pub(super) fn request_refused(&self) {
         let mut state = self.state();
         let key = state.methods.open(None, None);
         state.count_failure(None, key, Status::NO_INSTANCE);
@@ -303,7 +309,7 @@ impl GroupLoad {
     }
 
     /// Records a call that the weights gave to this group, while it could not be reached.
-    pub(crate) fn call_unreachable(&self) {
+    pub(crate) fn request_unreachable(&self) {
         let mut state = self.state();
         state.counts.unreachable += 1;
         state.has_changed = true;
@@ -335,12 +341,12 @@ impl GroupLoad {
     pub(super) fn report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
         let mut state = self.state();
         state.has_changed = false;
-        let last_call = state.last_call;
+        let last_request = state.last_request;
         GroupReport {
             group: Arc::clone(group),
             counts: std::mem::take(&mut state.counts),
             methods: state.methods.report(),
-            last_call_age: last_call.map(|last| now.saturating_duration_since(last)),
+            last_request_age: last_request.map(|last| now.saturating_duration_since(last)),
             by_rule,
             in_flight: 0,
         }
@@ -356,7 +362,7 @@ impl GroupLoad {
 impl State {
     fn count_failure(&mut self, instance: Option<&Arc<str>>, key: Key, status: Status) {
         self.counts
-            .add(instance, calls::Outcome::Failure, Duration::ZERO);
+            .add(instance, requests::Outcome::Failure, Duration::ZERO);
         self.methods.count(key, status);
         self.has_changed = true;
     }
@@ -366,7 +372,7 @@ impl State {
     fn end(
         &mut self,
         instance: &Arc<str>,
-        call: &OpenCall,
+        call: &InFlightRequest,
         outcome: Outcome,
         now: Instant,
     ) -> Option<Status> {
@@ -383,8 +389,9 @@ impl State {
             Phase::Answered => {}
             Phase::Counted => return None,
             Phase::Fallback => {
-                let has_failed = call.final_status(outcome)?.outcome() == calls::Outcome::Failure;
-                self.counts.fallback_calls += 1;
+                let has_failed =
+                    call.final_status(outcome)?.outcome() == requests::Outcome::Failure;
+                self.counts.fallback_requests += 1;
                 self.counts.fallback_errors += u64::from(has_failed);
                 self.counts.retried += u64::from(has_failed && call.is_retried);
                 return None;
@@ -400,9 +407,9 @@ impl State {
     }
 }
 
-// === impl OpenCall ===
+// === impl InFlightRequest ===
 
-impl OpenCall {
+impl InFlightRequest {
     /// Records the next part of the response body.
     pub fn add_body(&mut self, data: &impl Buf) {
         self.response_bytes += data.remaining() as u64;
@@ -457,7 +464,7 @@ impl OpenCall {
 
         let status = match outcome {
             Outcome::Success => self.status,
-            Outcome::ClientError if class == calls::Outcome::ClientError => self.status,
+            Outcome::ClientError if class == requests::Outcome::ClientError => self.status,
             Outcome::ClientError => Status::CLIENT_ERROR,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost | Outcome::Overloaded => {
                 self.failure_status(outcome)
@@ -475,7 +482,7 @@ impl OpenCall {
     /// says how the call broke off.
     fn failure_status(&self, outcome: Outcome) -> Status {
         let has_response = self.latency.is_some();
-        if self.status.outcome() == calls::Outcome::Failure {
+        if self.status.outcome() == requests::Outcome::Failure {
             self.status
         } else if has_response {
             Status::BROKEN
@@ -507,22 +514,22 @@ impl Counts {
         }
     }
 
-    fn add(&mut self, instance: Option<&Arc<str>>, outcome: calls::Outcome, latency: Duration) {
+    fn add(&mut self, instance: Option<&Arc<str>>, outcome: requests::Outcome, latency: Duration) {
         match outcome {
-            calls::Outcome::Cancelled => return,
-            calls::Outcome::Success => {
+            requests::Outcome::Cancelled => return,
+            requests::Outcome::Success => {
                 self.latency_total += latency;
                 self.latencies.count(latency);
             }
             _ => self.errors.add(outcome),
         }
-        self.calls += 1;
+        self.requests += 1;
 
         if let Some(instance) = instance {
             let counts = self.instances.entry(Arc::clone(instance)).or_default();
-            counts.calls += 1;
+            counts.requests += 1;
             counts.errors.add(outcome);
-            if outcome == calls::Outcome::Success {
+            if outcome == requests::Outcome::Success {
                 counts.latency_total += latency;
             }
         }
@@ -532,9 +539,9 @@ impl Counts {
 // === impl Errors ===
 
 impl Errors {
-    fn add(&mut self, outcome: calls::Outcome) {
-        self.failed += u64::from(outcome == calls::Outcome::Failure);
-        self.client += u64::from(outcome == calls::Outcome::ClientError);
-        self.redirects += u64::from(outcome == calls::Outcome::Redirect);
+    fn add(&mut self, outcome: requests::Outcome) {
+        self.failed += u64::from(outcome == requests::Outcome::Failure);
+        self.client += u64::from(outcome == requests::Outcome::ClientError);
+        self.redirects += u64::from(outcome == requests::Outcome::Redirect);
     }
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use http::header::CONTENT_TYPE;
 use http::request;
 use slab::Slab;
-use trimtab_proto::calls::{Status, method};
-use trimtab_proto::v1::{CallCount, MethodCalls};
+use trimtab_proto::requests::{Status, method};
+use trimtab_proto::v1::{MethodRequests, RequestCount};
 
 /// The maximum number of methods that are counted by name. After each report, the most frequent
 /// half stays, so random paths can take only the other half.
@@ -28,7 +28,7 @@ pub(super) struct Methods {
 #[derive(Debug, Default)]
 struct Method {
     name: Box<str>,
-    counts: Vec<CallCount>,
+    counts: Vec<RequestCount>,
     /// The number of open calls that hold its key.
     open: u32,
     /// The number of recent calls. It decides which methods stay after a report.
@@ -81,7 +81,7 @@ impl Methods {
     }
 
     /// Counts a call. Returns its row, to which its time and its bytes are added.
-    pub(super) fn count(&mut self, key: Key, status: Status) -> &mut CallCount {
+    pub(super) fn count(&mut self, key: Key, status: Status) -> &mut RequestCount {
         let Method { counts, score, .. } = &mut self.methods[key.method];
         // Calls to a method that the server does not know earn no score, so random paths cannot
         // displace real methods.
@@ -89,23 +89,24 @@ impl Methods {
 
         let status = status.number();
         let bucket_set = key.bucket_set.map(u32::from);
-        let is_same = |count: &CallCount| (count.status, count.bucket_set) == (status, bucket_set);
+        let is_same =
+            |count: &RequestCount| (count.status, count.bucket_set) == (status, bucket_set);
         let index = counts.iter().position(is_same).unwrap_or_else(|| {
-            counts.push(CallCount {
+            counts.push(RequestCount {
                 status,
                 bucket_set,
-                ..CallCount::default()
+                ..RequestCount::default()
             });
             counts.len() - 1
         });
 
         let count = &mut counts[index];
-        count.calls += 1;
+        count.requests += 1;
         count
     }
 
     /// Takes the counts since the last report.
-    pub(super) fn report(&mut self) -> Vec<MethodCalls> {
+    pub(super) fn report(&mut self) -> Vec<MethodRequests> {
         self.reports = (self.reports + 1) % HALF_LIFE_REPORTS;
         let mut ranked: Vec<_> = std::mem::take(&mut self.keys).into_iter().collect();
         ranked.sort_by_key(|(_, key)| Reverse(self.methods[*key].score));
@@ -119,7 +120,7 @@ impl Methods {
 
             if !method.counts.is_empty() {
                 let counts = std::mem::take(&mut method.counts);
-                report.push(MethodCalls {
+                report.push(MethodRequests {
                     method: name.to_string(),
                     counts,
                 });
@@ -163,7 +164,11 @@ mod tests {
             call(&mut methods, "/users/8");
             let report = methods.report();
             assert!(report.len() <= METHODS_MAX + 1);
-            assert!(report.iter().any(|calls| calls.method == "GET /users/*"));
+            assert!(
+                report
+                    .iter()
+                    .any(|requests| requests.method == "GET /users/*")
+            );
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use http::response;
 
-use crate::traits::{Comparison, Reader, Sampler};
+use crate::response_features::{Comparison, Reader, Sampler};
 
 /// The state of the sampling, which all groups of the service share.
 #[derive(Debug, Default)]
@@ -81,13 +81,13 @@ impl Sampling {
     /// `None` if the sample cannot be compared yet.
     pub(super) fn compare(&self, sample: &Sample) -> Option<Comparison> {
         let kind = (&*sample.method, sample.status);
-        let traits = sample.reader.traits();
+        let features = sample.reader.features();
 
         let mut rollout = self.rollout();
         rollout
             .as_mut()?
             .sampler
-            .compare(kind, sample.is_canary, &traits)
+            .compare(kind, sample.is_canary, &features)
     }
 
     fn rollout(&self) -> MutexGuard<'_, Option<Rollout>> {

@@ -34,16 +34,16 @@ impl Caller {
         caller
     }
 
-    fn start(&self, group: &str) -> OpenCall {
+    fn start(&self, group: &str) -> InFlightRequest {
         let group = group.into();
         let load = self.loads.group(&group);
-        load.call_started(&group, None, None, true, self.now)
+        load.request_started(&group, None, None, true, self.now)
     }
 
-    fn end(&self, group: &str, call: &OpenCall, outcome: Outcome) {
+    fn end(&self, group: &str, call: &InFlightRequest, outcome: Outcome) {
         let group = group.into();
         let load = self.loads.group(&group);
-        load.call_ended(&group, call, outcome, self.now);
+        load.request_ended(&group, call, outcome, self.now);
     }
 
     fn call(&mut self, group: &str, wait: Duration, outcome: Outcome) {
@@ -56,7 +56,7 @@ impl Caller {
     fn report(&self, group: &str) -> (u64, u64) {
         let mut reports = self.loads.report(self.now, true).into_iter();
         let report = reports.find(|report| *report.group == *group).unwrap();
-        (report.counts.calls, report.counts.errors.failed)
+        (report.counts.requests, report.counts.errors.failed)
     }
 }
 
@@ -73,10 +73,13 @@ fn reports_have_the_calls_since_the_last_report() {
         panic!("v2 was not called: {reports:?}");
     };
     let counts = &report.counts;
-    assert_eq!((counts.calls, counts.latency_total), (3, ms(30)));
+    assert_eq!((counts.requests, counts.latency_total), (3, ms(30)));
     assert_eq!((counts.errors.failed, counts.errors.client), (1, 1));
     assert_eq!(counts.instances["v1"].errors, counts.errors);
-    assert_eq!((report.in_flight, report.last_call_age), (1, Some(ms(500))));
+    assert_eq!(
+        (report.in_flight, report.last_request_age),
+        (1, Some(ms(500)))
+    );
     assert_eq!(caller.loads.in_flight(), [("v1".into(), 1)]);
     assert!(caller.loads.report(caller.now, false).is_empty());
     assert_eq!(caller.loads.report(caller.now, true).len(), 2);
@@ -125,13 +128,13 @@ fn calls_that_hang_fail_also_when_their_group_has_most_answers() {
 
 #[test]
 fn long_polls_do_not_fail() {
-    for has_other_calls in [false, true] {
+    for has_other_requests in [false, true] {
         let mut caller = Caller::new();
         for _ in 0..3 {
             let polls = ["v1", "v2"].map(|group| (group, caller.start(group)));
             for _ in 0..60 {
                 caller.now += ms(1_000);
-                if has_other_calls {
+                if has_other_requests {
                     caller.call("v1", ms(5), Outcome::Success);
                 }
                 let reports = caller.loads.report(caller.now, true);
@@ -186,14 +189,17 @@ fn call_that_ends_without_instance_is_reported_once() {
     assert!(loads.report(now, false).is_empty());
     drop(loads.wait(true, None));
     let GroupReport { group, counts, .. } = &loads.report(now, false)[0];
-    assert_eq!((&**group, counts.calls, counts.errors.failed), ("", 1, 1));
+    assert_eq!(
+        (&**group, counts.requests, counts.errors.failed),
+        ("", 1, 1)
+    );
     assert!(loads.report(now, true).is_empty());
 }
 
 #[test]
 fn group_without_endpoints_is_forgotten_after_its_last_report() {
     let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
-    loads.group(&"v1".into()).call_unreachable();
+    loads.group(&"v1".into()).request_unreachable();
     assert_eq!(loads.report(now, true).len(), 1);
     assert!(loads.report(now, true).is_empty());
 }

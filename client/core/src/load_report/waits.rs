@@ -156,7 +156,7 @@ impl Waits {
         };
 
         Some(Baseline {
-            answers: waits.calls(),
+            answers: waits.requests(),
             median,
             longest: self.current.longest.max(self.previous.longest),
             long_poll: long_poll.min(LONG_POLL),

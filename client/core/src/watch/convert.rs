@@ -219,7 +219,7 @@ mod tests {
             status: 77,
             ..wire::Instance::default()
         });
-        assert!(!instance.status.takes_calls());
+        assert!(!instance.status.takes_requests());
     }
 
     #[test]

@@ -14,7 +14,7 @@ use wire::watch_request::Kind as Request;
 use wire::watch_response::Kind as Response;
 
 pub use self::load_reports::last_report;
-use self::load_reports::{calls_in_flight, report_interval};
+use self::load_reports::{report_interval, requests_in_flight};
 use crate::caller_info::CallerInfo;
 use crate::watch::subscriptions::{
     SUBSCRIPTIONS_MAX, Source, Subscriptions, UserId, ViewState, WatchedService,
@@ -363,7 +363,7 @@ impl WatchProtocol {
         // A teardown relies on both the ack and the number of calls in flight. If the ack arrived
         // first, the registry could take a group for unused while it still has calls.
         state.acked = applied;
-        self.outbox.extend(calls_in_flight(watched));
+        self.outbox.extend(requests_in_flight(watched));
         self.outbox.push_back(Request::Ack(wire::Ack {
             service: watched.name.to_string(),
             revision: applied,
@@ -401,11 +401,11 @@ impl WatchProtocol {
         self.is_current = welcome.is_current;
         subscriptions.set_cluster(cluster);
 
-        let new_for = welcome
-            .new_for
+        let warmup_remaining = welcome
+            .warmup_remaining
             .as_ref()
             .and_then(trimtab_proto::duration::parse);
-        self.keep_views_until = new_for.map(|left| self.now + left.min(KEEP_VIEWS_MAX));
+        self.keep_views_until = warmup_remaining.map(|left| self.now + left.min(KEEP_VIEWS_MAX));
         if self.keep_views_until.is_none() {
             self.replace_other_views(subscriptions)?;
         }
@@ -445,7 +445,7 @@ fn subscribe(watched: &WatchedService, cluster: u64) -> wire::Subscribe {
         known_revision,
         known_checksum,
         known_digest,
-        takes_deltas: true,
+        accepts_deltas: true,
     }
 }
 

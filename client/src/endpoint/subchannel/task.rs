@@ -203,10 +203,10 @@ impl Subchannel {
 
         loop {
             sleep(Duration::from_secs(1)).await;
-            let has_calls = self.http2.tick();
+            let has_requests = self.http2.tick();
             let was_heard = self.heard.swap(false, Ordering::Relaxed);
             // An idle server sends nothing, so the count only starts with a request.
-            if was_heard || (quiet_seconds == 0 && !has_calls) {
+            if was_heard || (quiet_seconds == 0 && !has_requests) {
                 quiet_seconds = 0;
                 next_probe = QUIET_SECONDS;
                 continue;
@@ -224,7 +224,7 @@ impl Subchannel {
                 self.http2.abort(Loss::Hung);
             }
 
-            if hangs || !has_calls {
+            if hangs || !has_requests {
                 quiet_seconds = 0;
                 next_probe = QUIET_SECONDS;
             } else {

@@ -33,7 +33,7 @@ spec:
       affinity:
         podAntiAffinity:
           {{- include "trimtab.spreading" $component | nindent 10 }}
-          {{- if $values.strictSpreading }}
+          {{- if $values.hardAntiAffinity }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -67,7 +67,7 @@ spec:
             - { name: TRIMTAB_DATA_DIR, value: /var/lib/trimtab/data }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
             {{- if .Values.sync.argoRollouts }}
-            - { name: TRIMTAB_DEPLOYING_SOURCES, value: {{ quote .Values.sync.source }} }
+            - { name: TRIMTAB_DEPLOYER_SOURCES, value: {{ quote .Values.sync.source }} }
             {{- end }}
             {{- range $values.env }}
             - {{ toJson . }}

@@ -30,7 +30,7 @@ spec:
             - { name: TRIMTAB_SOURCE, value: {{ quote $values.source }} }
             - { name: TRIMTAB_NAMESPACES, value: {{ join "," $values.namespaces | quote }} }
             - { name: TRIMTAB_ENDPOINTS, value: {{ include "trimtab.endpoints" . | quote }} }
-            - { name: TRIMTAB_READY_ADDRESS, value: "0.0.0.0:7091" }
+            - { name: TRIMTAB_HEALTH_PROBE_ADDRESS, value: "0.0.0.0:7091" }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
             {{- if .Values.sync.argoRollouts }}
             - { name: TRIMTAB_ARGO_ROLLOUTS, value: "true" }

@@ -21,11 +21,11 @@ def ship_and_revert(run):
 
 
 def late_rollback(run):
-    cart.at_all_calls(run)
+    cart.at_all_requests(run)
     trimtab("rollback cart --no-wait")
     cart.await_end(run, "Degraded", run.stable)
     cart.await_pods(3)
-    cart.at_all_calls(run)
+    cart.at_all_requests(run)
     with stage.syncs_stopped():
         trimtab("rollback cart --no-wait")
         cart.require_only(run, run.stable)
@@ -35,7 +35,7 @@ def late_rollback(run):
 
 
 def commands_of_argo(run):
-    version, name = cart.at_all_calls(run)
+    version, name = cart.at_all_requests(run)
     cart.patch_status(abort=True)
     cart.await_end(run, "Degraded", run.stable)
     cart.patch_status(abort=False)
@@ -43,7 +43,7 @@ def commands_of_argo(run):
     cart.await_share(name, 100)
     cart.patch_status(pauseConditions=None)
     cart.await_end(run, "Healthy", version)
-    cart.at_all_calls(run)
+    cart.at_all_requests(run)
     cart.commit(run.stable)
     cart.await_end(run, "Healthy", run.stable)
     return "abort, retry, promote and a revert, each at 100%"
@@ -52,7 +52,7 @@ def commands_of_argo(run):
 def commit_before_teardown(run):
     """The second round lets the Pods of the old release crash first, as in an incident."""
     for kind, breaks_old_pods in [("good", False), ("bad", True)]:
-        shipped, name = cart.at_all_calls(run)
+        shipped, name = cart.at_all_requests(run)
         old, old_version = cart.status()["stableRS"], run.stable
         calls = run.cart_traffic.from_now()
         if breaks_old_pods:
@@ -86,7 +86,7 @@ def way_out(run):
 
 
 def restart_and_autoscaler(run):
-    _, name = cart.at_all_calls(run)
+    _, name = cart.at_all_requests(run)
     selection = "--namespace shop --selector app=cart"
     before, now = stage.pod_names(selection), time.strftime("%FT%TZ", time.gmtime())
     cart.shop(f"""patch rollout cart --type merge --patch '{{"spec": {{"restartAt": "{now}"}}}}'""")

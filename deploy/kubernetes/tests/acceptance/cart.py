@@ -60,7 +60,7 @@ def commit(version, flags="--teardown-after 1s"):
     return status()["currentPodHash"]
 
 
-def at_all_calls(run):
+def at_all_requests(run):
     """Ships a new version, and keeps the old Pods. Returns the version and its group."""
     version = new_version()
     name = commit(version, "--teardown-after 1h")

@@ -43,9 +43,9 @@ def guide(run):
     follow_guide("Let Argo run the Pods")
     follow_guide("Ship by a commit", "See a bad image go back")
     cart.await_end(run, "Degraded", "two")
-    for text in ["Step 1 of 2", "Step 2 of 2", "Shipped:"]:
+    for text in ["Step 1 of 2", "Step 2 of 2", "Completed:"]:
         cart.await_event(text)
-    return f"{numbers}; " + "; ".join(event for event in cart.events() if event.startswith(("Shipped", "RolledBack")))
+    return f"{numbers}; " + "; ".join(event for event in cart.events() if event.startswith(("Completed", "RolledBack")))
 
 
 def hosts_and_update(run):

@@ -1,6 +1,6 @@
 """Calls the Service cart, without retries and without Trimtab. Prints a line of JSON for each call.
 
-usage: http_caller.py HOST_HEADER close|keep-alive CALLS_PER_SECOND
+usage: http_caller.py HOST_HEADER close|keep-alive REQUESTS_PER_SECOND
 """
 
 import http.client
@@ -31,7 +31,7 @@ def call(number, began):
     except (OSError, http.client.HTTPException) as failure:
         error = repr(failure)
         connection.close()
-    line = json.dumps({"number": number, "began": began, "release": release, "error": error})
+    line = json.dumps({"number": number, "started_at": began, "release": release, "error": error})
     print(line + "\n", end="", flush=True)
 
 

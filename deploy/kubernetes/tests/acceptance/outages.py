@@ -18,10 +18,10 @@ def no_sync(run):
     instances = stage.instances("catalog")
     with stage.syncs_stopped():
         began = time.monotonic()
-        alarm = until("the alarm source_silent", lambda: stage.has_alarm("source_silent"), interval=1)
+        alarm = until("the alarm source_stale", lambda: stage.has_alarm("source_stale"), interval=1)
         run.checks_without_sync()
         time.sleep(max(0, began + run.outage - time.monotonic()))
-        until("the alarm source_silent at the end", lambda: stage.has_alarm("source_silent"))
+        until("the alarm source_stale at the end", lambda: stage.has_alarm("source_stale"))
         require(stage.instances("catalog") == instances, "the instances changed without a sync")
         before, outage = stage.revisions(), time.monotonic() - began
     time.sleep(QUIET_SECONDS)
@@ -127,7 +127,7 @@ def control_plane(run):
     before = ids()
     with stopped(run, "kube-apiserver"):
         alarm = until(
-            "an alarm without the apiserver", lambda: stage.has_alarm("source_silent"), CONTROL_PLANE_SECONDS, 1
+            "an alarm without the apiserver", lambda: stage.has_alarm("source_stale"), CONTROL_PLANE_SECONDS, 1
         )
     await_recovery()
     with stopped(run, "kubelet"):
@@ -139,7 +139,7 @@ def control_plane(run):
     kubectl(f"""patch {binding} --type merge --patch '{{"subjects": []}}'""")
     try:
         # The apiserver checks the rights only when a watch begins.
-        revoked = until("an alarm without rights", lambda: stage.has_alarm("source_silent"), 400, 1)
+        revoked = until("an alarm without rights", lambda: stage.has_alarm("source_stale"), 400, 1)
         require(ids() == before, "the instances changed without rights")
     finally:
         kubectl(f"""patch {binding} --type merge --patch '{{"subjects": {subjects}}}'""")

@@ -4,7 +4,7 @@ import stage
 from commands import kubectl, require, start, trimtab, until
 
 # With so many calls, a share that is 3 points off is more than 5 standard deviations off.
-CANARY_CALLS = 5000
+CANARY_REQUESTS = 5000
 
 
 def labelled_pod(run):
@@ -42,14 +42,14 @@ def canary(run):
 
     run.cleanup.callback(trimtab, "switch catalog v1 --wait")
     trimtab("canary catalog v2 --share 20% --wait")
-    shares = run.traffic.after_ack().shares("v2", CANARY_CALLS)
+    shares = run.traffic.after_ack().shares("v2", CANARY_REQUESTS)
     numbers = ", ".join(f"{share:.1f}% by {name}" for name, share in shares.items())
     require(all(17 <= share <= 23 for share in shares.values()), f"the canary got {numbers}")
     trimtab("switch catalog v2 --wait")
     run.traffic.after_ack().require_only("v2")
     trimtab("rollback catalog --wait")
     run.traffic.after_ack().require_only("v1")
-    return f"v2 was dark; as canary it got {numbers} of {CANARY_CALLS:,} calls each; 100% after switch, 0% after rollback"
+    return f"v2 was dark; as canary it got {numbers} of {CANARY_REQUESTS:,} calls each; 100% after switch, 0% after rollback"
 
 
 def teardown(run):
@@ -64,7 +64,7 @@ def teardown(run):
     trimtab("switch catalog v3 --wait")
     run.traffic.after_ack().require_only("v3", 50)
     trimtab("switch catalog v1 --wait")
-    done = trimtab("teardown catalog v3 --quiet 5s --wait --timeout 2m")
+    done = trimtab("teardown catalog v3 --idle-for 5s --wait --timeout 2m")
     require("catalog-v3" in done.stdout + done.stderr, "teardown does not name the Deployment")
     calls = run.traffic.from_now()
     require_retiring()

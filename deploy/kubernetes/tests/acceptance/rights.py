@@ -19,7 +19,7 @@ def foreign_pods(run):
     stage.await_syncs()
     before, calls = stage.instances("catalog"), run.traffic.from_now()
     # Both claim the group that has all calls, and answer with their own names as the release.
-    claims = [("outlet", "foreign", "catalog", "Refused"), ("shop", "invalid", "Catalog", "InvalidLabel")]
+    claims = [("outlet", "foreign", "catalog", "RegistrationRejected"), ("shop", "invalid", "Catalog", "InvalidLabel")]
     for namespace, name, service, _ in claims:
         manifest = stage.example(name).replace(f"catalog, trimtab/group: {name}", f"{service}, trimtab/group: v1")
         stage.apply(
@@ -83,7 +83,7 @@ class Stream:
         ]
         response = self.ask({"instances": {"service": "mixed", "instances": instances}})
         require(response and "result" in response, f"the response to a set is {response}")
-        return {refused["instanceId"] for refused in response["result"].get("refused", [])}
+        return {refused["instanceId"] for refused in response["result"].get("rejected", [])}
 
 
 def other_source(run):

@@ -64,7 +64,7 @@ def await_syncs():
         return len(pods) == 2 and {status.get("active"), *status.get("standby", [])} == pods and not status["problem"]
 
     until("both syncs are connected", are_connected, interval=1)
-    until("the alarm source_silent ends", lambda: not has_alarm("source_silent"))
+    until("the alarm source_stale ends", lambda: not has_alarm("source_stale"))
 
 
 @contextmanager

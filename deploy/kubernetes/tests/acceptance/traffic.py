@@ -54,7 +54,7 @@ class Traffic:
 
     def after_ack(self):
         """The calls by a new route. gRPC and Envoy acknowledge it shortly before they use it, so some calls are skipped."""
-        self.from_now().await_calls(self.rate)
+        self.from_now().await_requests(self.rate)
         return self.from_now()
 
 
@@ -70,26 +70,26 @@ class Period:
         require(self.traffic.began, "the callers did not start")
         until(
             "both callers end a call",
-            lambda: all(calls and calls[-1]["began"] > now for calls in callers.values()),
+            lambda: all(calls and calls[-1]["started_at"] > now for calls in callers.values()),
             60,
             0.05,
         )
-        return {name: [call for call in calls if call["began"] >= self.began] for name, calls in callers.items()}
+        return {name: [call for call in calls if call["started_at"] >= self.began] for name, calls in callers.items()}
 
-    def await_calls(self, count):
+    def await_requests(self, count):
         """Waits until each caller has ended `count` calls."""
         seconds = 120 + 4 * count / self.traffic.rate
         until(f"{count} calls", lambda: all(len(calls) >= count for calls in self.calls().values()), seconds)
 
     def shares(self, release, count):
         """Waits for `count` calls of each caller. Returns the percentage of them that `release` answered."""
-        self.await_calls(count)
+        self.await_requests(count)
         releases = {name: Counter(call["release"] for call in calls[:count]) for name, calls in self.calls().items()}
         return {name: 100 * counts[release] / count for name, counts in releases.items()}
 
     def require_only(self, release, count=200):
         """Waits for `count` calls of each caller. `release` must have answered all calls of this period."""
-        self.await_calls(count)
+        self.await_requests(count)
         for name, calls in self.calls().items():
             others = Counter(call["release"] or call["error"] for call in calls if call["release"] != release)
             require(not others, f"calls of {name} that {release} did not answer: {dict(others)}")
@@ -101,13 +101,13 @@ class Period:
 
     def require_no_failure(self):
         """Returns the numbers. Only the answers of a bad release may be errors."""
-        self.await_calls(self.traffic.rate)
+        self.await_requests(self.traffic.rate)
         numbers, errors = [], []
         for name, calls in self.calls().items():
             failed = [call for call in calls if call["error"] and not is_bad(call["release"])]
             numbers.append(f"{name} {len(failed)} of {len(calls):,}")
             errors += [
-                f"{name} at {time.strftime('%T', time.localtime(call['began']))}: {call['error']}"
+                f"{name} at {time.strftime('%T', time.localtime(call['started_at']))}: {call['error']}"
                 for call in failed[:1]
             ]
         summary = f"failed calls: {', '.join(numbers)}"

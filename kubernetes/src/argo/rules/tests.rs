@@ -96,7 +96,7 @@ impl Case {
             reason: PAUSE.to_owned(),
             targets: vec![target],
             plan: Some(plan),
-            teardown_in: (state == RolloutState::Done).then(Default::default),
+            teardown_in: (state == RolloutState::Completed).then(Default::default),
             ..Rollout::default()
         }];
         self
@@ -130,12 +130,12 @@ fn good_release_resumes_argo_only_after_the_teardown() {
         .with(RolloutState::Progressing)
         .expect(None, &["Step"]);
     at(50).with(RolloutState::Held).expect(None, &["Held"]);
-    let mut case = at(100).with(RolloutState::Done);
+    let mut case = at(100).with(RolloutState::Completed);
     case.service.route_age = Duration::MAX;
-    case.expect(None, &["Shipped"]);
+    case.expect(None, &["Completed"]);
     case.service.status.groups[0].set_state(GroupState::Retiring);
-    case.expect(Some(Action::ResumeArgo), &["Shipped"]);
-    case.moved_to("new", "new").expect(None, &["Shipped"]);
+    case.expect(Some(Action::ResumeArgo), &["Completed"]);
+    case.moved_to("new", "new").expect(None, &["Completed"]);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn bad_release_aborts_argo_and_only_a_new_pause_retries_it() {
 fn calls_follow_an_abort_a_revert_and_a_promotion() {
     for (percent, state, reason) in [
         (50, RolloutState::Progressing, "Step"),
-        (100, RolloutState::Done, "Shipped"),
+        (100, RolloutState::Completed, "Completed"),
     ] {
         let case = |new| at(percent).with(state).moved_to("old", new);
         case("old").expect(Some(Action::RollBack(ID)), &[]);
@@ -171,7 +171,9 @@ fn third_image_is_compared_with_the_last_release_that_has_shipped() {
 
     let make_stable = || Some(Action::MakeStable("new-hash".to_owned()));
     at(100).moved_to("old", "third").expect(make_stable(), &[]);
-    let mut shipped = at(100).with(RolloutState::Done).moved_to("old", "third");
+    let mut shipped = at(100)
+        .with(RolloutState::Completed)
+        .moved_to("old", "third");
     shipped.expect(make_stable(), &[]);
     shipped.argo.stable.ready = 0;
     shipped.expect(make_stable(), &[]);
@@ -183,7 +185,9 @@ fn third_image_is_compared_with_the_last_release_that_has_shipped() {
 
 #[test]
 fn calls_return_only_to_ready_pods_even_after_their_teardown() {
-    let mut case = at(100).with(RolloutState::Done).moved_to("old", "third");
+    let mut case = at(100)
+        .with(RolloutState::Completed)
+        .moved_to("old", "third");
     // The sync was away at the commit, and Argo has removed the Pods of the shipped release.
     case.argo.hashes.remove("new");
     case.service.rollouts[0].targets[0].can_roll_back = false;
@@ -214,22 +218,22 @@ fn deployment_keeps_its_calls_until_all_pods_of_the_rollout_are_ready() {
 #[test]
 fn switch_by_hand_is_finished_later_unless_there_is_a_reason_to_wait() {
     let mut case = at(100);
-    case.expect(None, &["NotJudged"]);
+    case.expect(None, &["NotAnalyzed"]);
     case.service.route_age = TEARDOWN_AFTER;
     case.expect(Some(Action::TearDownStable), &[]);
     case.service.status.alarms.push(Alarm {
         severity: Severity::Critical.into(),
         ..Alarm::default()
     });
-    case.expect(None, &["NeedsDecision"]);
+    case.expect(None, &["ActionRequired"]);
 
     case.service.status.alarms.clear();
-    let mut case = case.with(RolloutState::Done);
+    let mut case = case.with(RolloutState::Completed);
     case.service.rollouts[0].teardown_in = None;
-    case.expect(None, &["Shipped", "NeedsDecision"]);
+    case.expect(None, &["Completed", "ActionRequired"]);
     at(30)
         .with(RolloutState::TakenOver)
-        .expect(None, &["TakenOver", "NeedsDecision"]);
+        .expect(None, &["TakenOver", "ActionRequired"]);
 }
 
 #[test]
@@ -253,7 +257,7 @@ fn service_with_instances_of_others_is_not_steered() {
     ] {
         let mut case = at(0);
         case.service.status.instances[0].origin = origin;
-        case.expect(None, &["NotFollowed"]);
+        case.expect(None, &["NotManaged"]);
     }
 }
 
@@ -283,7 +287,7 @@ fn annotation_takes_only_the_flags_of_a_plan() {
 fn rollback_before_or_after_the_pause_is_kept() {
     let mut case = at(0);
     case.service.status.groups[1].set_state(GroupState::RolledBack);
-    case.expect(None, &["NeedsDecision"]);
+    case.expect(None, &["ActionRequired"]);
     let mut case = case.with(RolloutState::RolledBack).moved_to("old", "new");
     case.expect(None, &[]);
     case.argo.is_finishing = true;

@@ -61,8 +61,8 @@ function row(caller) {
 }
 
 /** @param {CallerDetail} caller */
-function routeState({ confirmed, refusal, behind_for_ms: behind }) {
-  if (refusal) return [badge('bad', 'Rejected'), h('p.detail', {}, refusal)];
+function routeState({ confirmed, nack_message: nack, lag_ms: behind }) {
+  if (nack) return [badge('bad', 'Rejected'), h('p.detail', {}, nack)];
   if (confirmed) return badge('good', 'Current');
   return badge('warn', behind === null ? 'Not confirmed yet' : `Behind for ${duration(behind)}`);
 }

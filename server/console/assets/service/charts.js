@@ -40,7 +40,7 @@ const DELAY_MS = 10_000;
 const TICK_SECONDS = [10, 15, 30, 60, 120, 300, 600, 900];
 const TICKS_MAX = 6;
 /** @type {Values} */
-const NO_CALLS = { rate: 0, failed: null, p50: null, p99: null };
+const NO_REQUESTS = { rate: 0, failed: null, p50: null, p99: null };
 
 /** @type {number | undefined} The time that the pointer or the arrow keys have selected. */
 let cursor;
@@ -56,11 +56,11 @@ export function chartsCard(service) {
       h('button', { 'aria-pressed': String(id === range.id), onclick: () => setParameters({ range: id }) }, name));
     return card('Calls over time', h('div.choices', { role: 'group', 'aria-label': 'Time range' }, choices),
       loadingState('the charts', load),
-      recording !== undefined && ((recording && charts(service, recording, changes, range.ms)) || noCalls()));
+      recording !== undefined && ((recording && charts(service, recording, changes, range.ms)) || noRequests()));
   };
 }
 
-function noCalls() {
+function noRequests() {
   return empty('No calls on record for this time',
     h('p', {}, 'Each replica keeps the last hour in memory, from its start on. Callers by DNS report no calls.'));
 }
@@ -88,7 +88,7 @@ function charts(service, recording, changes, rangeMs) {
   ];
   return [
     h('div.charts', cursorControl(scene),
-      failuresChart(scene, [overlay, markLabels(scene)]), callsChart(scene, overlay), latencyChart(scene, overlay),
+      failuresChart(scene, [overlay, markLabels(scene)]), requestsChart(scene, overlay), latencyChart(scene, overlay),
       timeAxis(scene)),
     h('p.caption', {}, caption(scene, windowMs)),
   ];
@@ -141,7 +141,7 @@ function markLabels(scene) {
 }
 
 /** @type {(sample: Sample, group: string) => Values} */
-const valuesOf = (sample, group) => sample.groups.get(group) ?? NO_CALLS;
+const valuesOf = (sample, group) => sample.groups.get(group) ?? NO_REQUESTS;
 
 /** @type {(scene: Scene, field: keyof Values, style?: string) => Curve[]} */
 function lines({ service, groups, samples }, field, style = '') {
@@ -153,7 +153,7 @@ function lines({ service, groups, samples }, field, style = '') {
 }
 
 /** @type {(scene: Scene, overlay: Child) => Child} */
-function callsChart(scene, overlay) {
+function requestsChart(scene, overlay) {
   let sums = scene.samples.map(() => 0);
   const stacked = lines(scene, 'rate').map((curve) => {
     const [base, rates] = [sums, curve.values];
@@ -163,7 +163,7 @@ function callsChart(scene, overlay) {
     return { ...curve, base, values };
   });
   const drawing = plot(positions(scene), stacked, { least: 1, format: perSecond }, overlay);
-  return chart(scene, 'Calls', 'stacked', ({ rate }) => perSecond(rate), drawing);
+  return chart(scene, 'Requests', 'stacked', ({ rate }) => perSecond(rate), drawing);
 }
 
 /** @type {(scene: Scene, overlay: Child) => Child} */

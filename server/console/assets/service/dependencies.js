@@ -8,7 +8,7 @@ import { h } from '../dom.js';
 import { NOTHING, latency, percent, rate, ratio } from '../format.js';
 import { loadingState, table } from '../parts.js';
 
-const COLUMNS = ['Service', 'Calling release', '>Calls', '>Failed', '>Latency'];
+const COLUMNS = ['Service', 'Calling release', '>Requests', '>Failed', '>Latency'];
 const FAILED_SHARE_MARKED = 0.01;
 
 /** @type {(service: string, map: Polled<ServiceMap>) => Child} */
@@ -28,13 +28,13 @@ export function dependenciesTab(service, map) {
 /** @type {(title: string, map: ServiceMap, service: string, ends: [End, End]) => Child} */
 function direction(title, { dependencies, window_ms }, service, [own, other]) {
   const entries = dependencies.filter((entry) => entry[own] === service);
-  const rows = entries.map(({ [other]: name, caller_group: group, calls, errors, latency_mean_ms: mean }) => ({
+  const rows = entries.map(({ [other]: name, caller_group: group, requests, errors, latency_mean_ms: mean }) => ({
     key: `${name} ${group}`,
     cells: [
       name ? h('a.link', { href: `${ROOT}${servicePath(name)}?tab=dependencies` }, name) : h('span.muted', {}, 'Not named'),
       group || NOTHING,
-      rate(calls, window_ms),
-      h('span', { class: errors > calls * FAILED_SHARE_MARKED && 'over' }, percent(ratio(errors, calls))),
+      rate(requests, window_ms),
+      h('span', { class: errors > requests * FAILED_SHARE_MARKED && 'over' }, percent(ratio(errors, requests))),
       latency(mean),
     ],
   }));

@@ -11,7 +11,7 @@ import { ago, badge, card, notice } from '../parts.js';
 import { hasWorseSignal, isBake, isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
 
 /** @type {Record<string, import('../parts.js').Tone>} */
-const TONES = { passes: 'good', inconclusive: 'warn', worse: 'bad' };
+const TONES = { pass: 'good', inconclusive: 'warn', fail: 'bad' };
 
 /** @type {Record<string, (value: number) => string>} */
 const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
@@ -49,7 +49,7 @@ function buttons(rollout) {
     progressing: [pause, promote, abort],
     held: [pause, promote, abort],
     paused: [resume, promote, abort],
-    done: rollout.targets[0].can_roll_back ? [abort] : [],
+    completed: rollout.targets[0].can_roll_back ? [abort] : [],
   };
   return byState[rollout.state]?.map((action) => actionButton(action, action === abort ? 'caution' : ''));
 }
@@ -57,7 +57,7 @@ function buttons(rollout) {
 /** @param {Rollout} rollout */
 function evidence({ evidence_percent: against, targets, plan }) {
   // 0% would look like a good result.
-  if (against === 0 && !targets[0].analysis?.canary_calls) {
+  if (against === 0 && !targets[0].analysis?.canary_requests) {
     return h('p.muted', {}, 'No evidence yet: no call to the canary was judged in this step.');
   }
   return h('div.evidence', {},
@@ -77,8 +77,8 @@ function comparison({ targets: [{ service, canary, controls, analysis }], messag
     signalTable('Service and baseline', [step, 'All calls', 'Baseline'], signals.filter(({ name }) => name === 'service'), message),
   ];
 
-  const withAnswer = (/** @type {string} */ wanted) => analysis.signals.filter(({ answer }) => answer === wanted);
-  const [passed, unjudged] = [withAnswer('passes'), withAnswer('not_judged')];
+  const withVerdict = (/** @type {string} */ wanted) => analysis.signals.filter(({ verdict }) => verdict === wanted);
+  const [passed, unjudged] = [withVerdict('pass'), withVerdict('skipped')];
   const settled = [...passed, ...unjudged];
   const names = (/** @type {SignalResult[]} */ signals) => signals.map(({ name }) => name).join(', ');
   return h('div', {},
@@ -96,17 +96,17 @@ function signalTable(name, headings, signals, shown) {
 }
 
 /** @type {(signal: SignalResult, shown: string) => Child} */
-function signalRows({ name, answer, message, metrics }, shown) {
+function signalRows({ name, verdict, message, metrics }, shown) {
   return h('tbody', { key: name },
     h('tr.check', {},
       h('th', { scope: 'rowgroup' }, label(name)),
-      h('td', { colspan: '3' }, badge(TONES[answer] ?? 'plain', label(answer)))),
+      h('td', { colspan: '3' }, badge(TONES[verdict] ?? 'plain', label(verdict)))),
     metrics.map(metricRow),
     !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message))));
 }
 
 /** @param {Metric} metric */
-function metricRow({ name, unit, canary, control, threshold, is_beyond: isOver }) {
+function metricRow({ name, unit, canary, control, threshold, exceeds_threshold: isOver }) {
   const [own, ...others] = [canary, control, threshold].map((value) => (value === null ? NOTHING : UNITS[unit]?.(value) ?? value.toFixed(value > 0 && value < 0.01 ? 6 : 3)));
   return h('tr', { key: name },
     h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' beyond the threshold')),

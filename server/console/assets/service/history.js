@@ -19,8 +19,8 @@ const EVENTS = {
   draining: ['plain', 'Draining'],
   undrained: ['plain', 'No longer draining'],
   removed: ['plain', 'Removed'],
-  alarm_began: ['bad', 'Alarm began'],
-  alarm_ended: ['good', 'Alarm ended'],
+  alarm_firing: ['bad', 'Alarm firing'],
+  alarm_resolved: ['good', 'Alarm resolved'],
 };
 
 /**

@@ -81,7 +81,7 @@ function sorted({ alarms }, instances) {
 function row(status, instance) {
   const { id, group, errors } = instance;
   const host = instance.address.replace(/:\d+$/, '');
-  const hasCalls = status.groups.some(({ name, calls }) => name === group && calls > 0);
+  const hasRequests = status.groups.some(({ name, requests }) => name === group && requests > 0);
   return {
     key: id,
     cells: [
@@ -94,7 +94,7 @@ function row(status, instance) {
       h('code', {}, instance.address),
       instance.zone || NOTHING,
       count(instance.capacity_override ?? instance.capacity),
-      hasCalls ? h('span', { class: errors > 0 && 'over' }, count(errors)) : NOTHING,
+      hasRequests ? h('span', { class: errors > 0 && 'over' }, count(errors)) : NOTHING,
       actionButton((instance.drained_by_operator ? undrain : drain)(status.service, id), 'small'),
     ],
   };

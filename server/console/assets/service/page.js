@@ -80,8 +80,8 @@ function head(service, status) {
   return h('div.page-head', {},
     h('div.titled', {}, h('h1', {}, service), status && healthBadge(status), links({ service })),
     totals && facts('numbers.large', [
-      ['Calls', rate(totals.calls, status.window_ms)],
-      ['Failed', percent(ratio(totals.errors, totals.calls))],
+      ['Requests', rate(totals.requests, status.window_ms)],
+      ['Failed', percent(ratio(totals.errors, totals.requests))],
       ['Ready', `${count(totals.ready)}/${count(totals.instances)}`],
       ['Route revision', status.route_revision],
     ]));

@@ -62,14 +62,14 @@ function average(periods, start, end) {
   const inside = periods.filter((period) => period.end > start && period.start < end);
   const parts = inside.flatMap((period) => {
     const overlap = (Math.min(end, period.end) - Math.max(start, period.start)) / (period.end - period.start);
-    return period.groups.map((group) => ({ ...group, weight: group.calls * overlap }));
+    return period.groups.map((group) => ({ ...group, weight: group.requests * overlap }));
   });
   const groups = new Map();
   for (const name of new Set(parts.map((part) => part.group))) {
     const own = parts.filter((part) => part.group === name && part.weight > 0);
     groups.set(name, {
       rate: (own.reduce((sum, part) => sum + part.weight, 0) * 1000) / (end - start),
-      failed: mean(own, (part) => part.errors / part.calls),
+      failed: mean(own, (part) => part.errors / part.requests),
       p50: mean(own, (part) => part.latency_p50_ms),
       p99: mean(own, (part) => part.latency_p99_ms),
     });

@@ -23,7 +23,7 @@ const FIRST_SHARE = 100;
  * @param {RouteChange[]} changes Newest first.
  */
 export function trafficCard(status, changes) {
-  const { groups, fallback_route: fallback, no_instance_calls: lost } = status;
+  const { groups, fallback_route: fallback, no_instance_requests: lost } = status;
   if (groups.length === 0) return card('Traffic', null, empty('No groups', h('p', {}, 'No instance is registered.')));
   const newest = newestRelease(status, changes);
   const shown = groups.some(isInUse) ? groups.filter(isInUse) : groups;
@@ -33,7 +33,7 @@ export function trafficCard(status, changes) {
     fallback && notice('warn', `Callers use the route that instances reported: ${weights(fallback)}.`),
     lost > 0 && notice('bad', `${plural(lost, 'call')} found no instance.`),
     groups.map((group) => cause(status, group)),
-    groups.map((group) => directCalls(status, group)),
+    groups.map((group) => directRequests(status, group)),
     h('div.flow', {}, callers(status), lines({ ...status, groups: shown }), h('ul.flow-groups', {}, rows)),
     folded.length > 0 && h('details.folded', {},
       h('summary', {}, `${plural(folded.length, 'release')} without instances`),
@@ -45,20 +45,20 @@ export function trafficCard(status, changes) {
  * @type {(status: DescribeResponse, group: GroupStatus) => Child}
  */
 function cause({ alarms }, { name, statuses: [first] }) {
-  const hasAlarm = alarms.some(({ kind, group }) => kind === 'calls_fail' || (kind === 'release_fails' && group === name));
+  const hasAlarm = alarms.some(({ kind, group }) => kind === 'high_error_rate' || (kind === 'release_high_error_rate' && group === name));
   if (!hasAlarm || !first) return null;
-  const calls = `${count(first.calls)} of ${plural(first.method_calls, 'call')}`;
-  return notice('bad', `${name}: ${first.status} for ${calls} of the method ${first.method}.`);
+  const requests = `${count(first.requests)} of ${plural(first.method_requests, 'call')}`;
+  return notice('bad', `${name}: ${first.status} for ${requests} of the method ${first.method}.`);
 }
 
 /**
  * These calls are in the numbers of the group, but not in its share.
  * @type {(status: DescribeResponse, group: GroupStatus) => Child}
  */
-function directCalls({ route, window_ms }, { name, direct_calls: calls }) {
+function directRequests({ route, window_ms }, { name, direct_requests: requests }) {
   const rules = (route?.rules ?? []).filter((rule) => rule.group === name).map(ruleText);
-  if (calls === 0 && rules.length === 0) return null;
-  const text = `Apart from its share, ${name} gets ${calls ? rate(calls, window_ms) : 'no calls'} by rule or by name`;
+  if (requests === 0 && rules.length === 0) return null;
+  const text = `Apart from its share, ${name} gets ${requests ? rate(requests, window_ms) : 'no calls'} by rule or by name`;
   return notice('info', `${text}${rules.length > 0 ? `: ${rules.join('; ')}` : ''}.`);
 }
 
@@ -76,7 +76,7 @@ function newestRelease({ route }, changes) {
 
 /** @param {DescribeResponse} status */
 function observation({ totals, window_ms, settles_within_ms: settles }) {
-  if (!totals?.calls) return 'No calls are reported';
+  if (!totals?.requests) return 'No calls are reported';
   if (settles !== null) return `New route. Observed shares follow within ${duration(Math.max(settles, 1000))}`;
   return `Observed in the last ${duration(window_ms ?? 0)}`;
 }
@@ -115,7 +115,7 @@ function lines({ service, groups }) {
 function row(status, group, isNewest) {
   const { name, intended_basis_points: intended, observed_basis_points: observed } = group;
   const hasAlarm = status.alarms.some((alarm) =>
-    ['release_fails', 'calls_fail'].includes(alarm.kind) && alarm.group === name && !alarm.likely_cause);
+    ['release_high_error_rate', 'high_error_rate'].includes(alarm.kind) && alarm.group === name && !alarm.likely_cause);
   const estimate = group.latency_estimate_ms;
   return h('li', { key: name, class: colour(status.service, name), 'aria-label': name },
     h('div.flow-name', {}, groupName(status.service, name), h('span.muted', {}, role(status, group))),
@@ -125,8 +125,8 @@ function row(status, group, isNewest) {
     ]),
     facts('numbers', [
       ['Ready', h('span', { class: group.is_lost && 'over' }, `${count(group.ready)}/${count(group.instances)}`)],
-      ['Calls', rate(group.calls, status.window_ms)],
-      ['Failed', h('span', { class: hasAlarm && 'over' }, percent(ratio(group.errors, group.calls)))],
+      ['Requests', rate(group.requests, status.window_ms)],
+      ['Failed', h('span', { class: hasAlarm && 'over' }, percent(ratio(group.errors, group.requests)))],
       estimate === null ? ['p50', latency(group.latency_p50_ms)] : ['Mean', `~${latency(estimate)}`],
       ['p99', latency(group.latency_p99_ms)],
     ]),

@@ -3,7 +3,7 @@
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
 
-use super::calls::{Calls, Requests, client_faults};
+use super::requests::{Requests, ServiceRates, client_faults};
 use super::{Finding, Subject};
 use crate::load::Load;
 use crate::outliers::Diagnosis;
@@ -24,13 +24,13 @@ pub(super) const FAILED_PART_NORMAL_MAX: f64 = 0.5;
 /// A service that fails this part of its calls must not reach a finding by chance.
 const FAILED_PART_HEALTHY: f64 = 0.01;
 
-impl Calls<'_> {
+impl Requests<'_> {
     /// All findings of this window. The whole service is checked even if a release already has a
     /// finding. Otherwise more harm could give a less severe alarm.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.comparisons();
-        findings.extend(self.by_identity(Fault::Failure, |calls| {
-            calls.failure_of_service().into_iter().collect()
+        findings.extend(self.by_identity(Fault::Failure, |requests| {
+            requests.failure_of_service().into_iter().collect()
         }));
         findings
     }
@@ -40,10 +40,10 @@ impl Calls<'_> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
             let diagnosis = self.diagnosis(fault);
-            findings.extend(self.by_identity(fault, |calls| {
-                calls
+            findings.extend(self.by_identity(fault, |requests| {
+                requests
                     .judged()
-                    .filter_map(|release| calls.more_faults(release, &diagnosis))
+                    .filter_map(|release| requests.more_faults(release, &diagnosis))
                     .collect()
             }));
             findings.extend(self.outliers(&diagnosis));
@@ -62,10 +62,14 @@ impl Calls<'_> {
     }
 
     /// Runs a check so that the false reports of one identity change no finding of another one.
-    fn by_identity(&self, fault: Fault, check: impl Fn(Calls<'_>) -> Vec<Finding>) -> Vec<Finding> {
+    fn by_identity(
+        &self,
+        fault: Fault,
+        check: impl Fn(Requests<'_>) -> Vec<Finding>,
+    ) -> Vec<Finding> {
         self.service.findings(
             fault,
-            |loads| check(Calls { loads, ..*self }),
+            |loads| check(Requests { loads, ..*self }),
             |finding| &mut finding.details,
         )
     }
@@ -91,7 +95,7 @@ impl Calls<'_> {
             "{group} {} {} of its {} calls, {better} {}",
             fault.verb(),
             rate.percent(),
-            rate.calls,
+            rate.requests,
             lower.percent(),
         );
         if fault == Fault::Failure && load.unreachable > 0 {
@@ -103,7 +107,7 @@ impl Calls<'_> {
         let table = self.service.tables.get(&Some(group.clone()));
         let is_of_one_user =
             table.is_some_and(|table| table.is_of_one_set(|status| fault.includes(status)));
-        let may_be_of_one_user = self.is_long && load.sticky_calls > 0;
+        let may_be_of_one_user = self.is_long && load.sticky_requests > 0;
         if fault != Fault::Failure && (is_of_one_user || may_be_of_one_user) {
             return None;
         }
@@ -172,7 +176,7 @@ impl Calls<'_> {
             let message = format!(
                 "{group} has no success in {} of its {} calls, {} before the switch {}",
                 now.percent(),
-                now.calls,
+                now.requests,
                 before.group,
                 baseline.percent(),
             );
@@ -238,15 +242,15 @@ impl Calls<'_> {
 
     /// A service that fails many of its requests.
     pub(super) fn failure_of_service(&self) -> Option<Finding> {
-        let Requests {
+        let ServiceRates {
             all,
             certain,
             no_instance,
-        } = self.requests();
+        } = self.service_rates();
         let is_much = |rate: Rate| {
             rate.faults >= FAILED_MIN
                 && rate.part() >= FAILED_PART_ALARM
-                && !may_be_chance(rate.faults, rate.calls, FAILED_PART_HEALTHY)
+                && !may_be_chance(rate.faults, rate.requests, FAILED_PART_HEALTHY)
         };
         let is_unusual =
             all.part() > FAILED_PART_NORMAL_MAX || all.is_clearly_above(self.service.earlier);
@@ -254,10 +258,10 @@ impl Calls<'_> {
             return None;
         }
 
-        let how_many = if all.faults == all.calls {
-            format!("all {} calls", all.calls)
+        let how_many = if all.faults == all.requests {
+            format!("all {} calls", all.requests)
         } else {
-            format!("{} of the {} calls", all.percent(), all.calls)
+            format!("{} of the {} calls", all.percent(), all.requests)
         };
         let mut message = format!("{how_many} to {} fail", self.view.service);
         if no_instance > 0 {
@@ -274,7 +278,7 @@ impl Calls<'_> {
     pub(super) fn only_release(&self) -> Option<GroupName> {
         let only = self.view.route.weights.only()?;
         let called_groups: Vec<_> = self.called_by_route().map(|(group, _)| group).collect();
-        (called_groups == [only] && self.requests().no_instance == 0).then(|| only.clone())
+        (called_groups == [only] && self.service_rates().no_instance == 0).then(|| only.clone())
     }
 }
 

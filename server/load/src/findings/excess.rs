@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use trimtab_registry::name::GroupName;
 
-use super::calls::{Calls, Requests, client_faults};
 use super::checks::{FAILED_PART_ALARM, FAILED_PART_NORMAL_MAX};
+use super::requests::{Requests, ServiceRates, client_faults};
 use super::{Finding, Subject};
 use crate::outliers::Diagnosis;
 use crate::rate::{FAULTS_ALARM, Fault, LATENCY_ALARM, Rate, SLOW_PART, chance_bound};
@@ -26,20 +26,20 @@ pub(super) struct Excess {
 impl Excess {
     /// Whether the calls are below the threshold. False without calls or without a threshold.
     pub(super) fn is_below(self) -> bool {
-        self.rate.calls > 0 && Some(self.rate.part()) < self.threshold
+        self.rate.requests > 0 && Some(self.rate.part()) < self.threshold
     }
 
     pub(super) fn is_clearly_below(self) -> bool {
         self.is_below()
             && self.threshold.is_some_and(|threshold| {
                 threshold >= 1.0
-                    || chance_bound(self.rate.faults, self.rate.calls, threshold)
+                    || chance_bound(self.rate.faults, self.rate.requests, threshold)
                         < CHANCE_OF_RECOVERY
             })
     }
 }
 
-impl Calls<'_> {
+impl Requests<'_> {
     pub(super) fn excess(&self, subject: &Subject) -> Excess {
         match subject {
             Subject::Service => self.failed_requests(),
@@ -58,7 +58,7 @@ impl Calls<'_> {
                     .before_switch_to(group)
                     .map(|before| client_faults(&before.load).part().midpoint(1.0)),
             },
-            Subject::Latency(group) => self.slow_calls(group),
+            Subject::Latency(group) => self.slow_requests(group),
             Subject::Instance(group, id, fault) => {
                 let all = fault.rate(&self.load_of(group));
                 let instance = self
@@ -77,7 +77,7 @@ impl Calls<'_> {
 
                 let rate = fault.rate(instance);
                 let others = Rate {
-                    calls: all.calls.saturating_sub(rate.calls),
+                    requests: all.requests.saturating_sub(rate.requests),
                     faults: all.faults.saturating_sub(rate.faults),
                 };
                 Excess {
@@ -89,7 +89,7 @@ impl Calls<'_> {
     }
 
     fn failed_requests(&self) -> Excess {
-        let Requests { all, certain, .. } = self.requests();
+        let ServiceRates { all, certain, .. } = self.service_rates();
         if certain == all || certain.part() >= FAILED_PART_ALARM {
             return Excess {
                 rate: certain,
@@ -100,7 +100,7 @@ impl Calls<'_> {
         // Ambiguous failures, such as NOT_FOUND, may be normal for the service. So they count only
         // beyond the rate that the service had earlier.
         let earlier = self.service.earlier;
-        let unusual = match earlier.calls {
+        let unusual = match earlier.requests {
             0 => FAILED_PART_NORMAL_MAX,
             _ => FAULTS_ALARM.above(earlier.part()),
         };
@@ -110,7 +110,7 @@ impl Calls<'_> {
         }
     }
 
-    fn slow_calls(&self, group: &GroupName) -> Excess {
+    fn slow_requests(&self, group: &GroupName) -> Excess {
         let latencies = self.load_of(group).latencies;
         let limit = self.lowest_median(group).map(|(_, median)| {
             Duration::from_secs_f64(LATENCY_ALARM.above(1e3 * median.as_secs_f64()) / 1e3)
@@ -118,8 +118,8 @@ impl Calls<'_> {
         match limit {
             Some(limit) => Excess {
                 rate: Rate {
-                    calls: latencies.calls(),
-                    faults: latencies.calls_from(limit),
+                    requests: latencies.requests(),
+                    faults: latencies.requests_from(limit),
                 },
                 threshold: Some(SLOW_PART),
             },
@@ -137,7 +137,7 @@ impl Calls<'_> {
         diagnosis: &Diagnosis<'_>,
     ) -> Option<(&GroupName, f64)> {
         self.others(group)
-            .filter(|(_, load)| load.calls > 0)
+            .filter(|(_, load)| load.requests > 0)
             .map(|(other, load)| (other, diagnosis.rate(other, load).part()))
             .min_by(|(_, a), (_, b)| a.total_cmp(b))
     }
@@ -156,19 +156,22 @@ impl Calls<'_> {
     /// The finding that a subject has not clearly recovered. `when` names the window of `excess`.
     pub(super) fn unrecovered(&self, subject: Subject, excess: Excess, when: &str) -> Finding {
         let part = excess.rate.percent();
-        let calls = excess.rate.calls;
+        let requests = excess.rate.requests;
         let found = match &subject {
             Subject::Service => {
-                format!("{part} of the {calls} calls to {} fail", self.view.service)
+                format!(
+                    "{part} of the {requests} calls to {} fail",
+                    self.view.service
+                )
             }
             Subject::Faults(group, fault) | Subject::Instance(group, _, fault) => {
-                format!("{group} {} {part} of its {calls} calls", fault.verb())
+                format!("{group} {} {part} of its {requests} calls", fault.verb())
             }
             Subject::Successes(group) => format!(
-                "{group} {} {part} of its {calls} calls",
+                "{group} {} {part} of its {requests} calls",
                 Fault::NoSuccess.verb()
             ),
-            Subject::Latency(group) => format!("{group} is slow in {part} of its {calls} calls"),
+            Subject::Latency(group) => format!("{group} is slow in {part} of its {requests} calls"),
         };
         let threshold = 100.0 * excess.threshold.unwrap_or_default();
 

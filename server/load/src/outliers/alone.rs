@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use trimtab_registry::name::{GroupName, InstanceId};
 
-use super::unnamed_calls;
+use super::unnamed_requests;
 use crate::rate::{FAILED_MIN, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
@@ -56,7 +56,7 @@ impl Alone {
             let Some(group) = called else {
                 continue;
             };
-            if of_group.calls == 0 {
+            if of_group.requests == 0 {
                 continue;
             }
 
@@ -66,7 +66,7 @@ impl Alone {
                 self.remember(run, end_ms);
             }
 
-            let Some(mut run) = Run::of_period(load, group, of_group.calls, end_ms) else {
+            let Some(mut run) = Run::of_period(load, group, of_group.requests, end_ms) else {
                 continue;
             };
             if let Some(earlier) = earlier.filter(|earlier| earlier.id == run.id) {
@@ -102,10 +102,15 @@ impl Alone {
 }
 
 impl Run {
-    /// The run of one period, if an instance was alone in it. `calls` are all calls to the group.
-    fn of_period(load: &ServiceLoad, group: &GroupName, calls: u64, end_ms: u64) -> Option<Self> {
+    /// The run of one period, if an instance was alone in it. `requests` are all calls to the group.
+    fn of_period(
+        load: &ServiceLoad,
+        group: &GroupName,
+        requests: u64,
+        end_ms: u64,
+    ) -> Option<Self> {
         let instances = load.instances.get(group)?;
-        let (id, busiest) = instances.iter().max_by_key(|(_, load)| load.calls)?;
+        let (id, busiest) = instances.iter().max_by_key(|(_, load)| load.requests)?;
         let rate = Fault::NoSuccess.rate(busiest);
         let others: Rate = instances
             .iter()
@@ -116,8 +121,8 @@ impl Run {
 
         // An instance that fails at once can attract most calls from least-loaded balancing. The
         // few calls of the others then still show that they do better.
-        let is_alone = unnamed_calls(named, calls) == 0.0
-            && rate.calls as f64 >= PART_ALONE_MIN * named.calls as f64
+        let is_alone = unnamed_requests(named, requests) == 0.0
+            && rate.requests as f64 >= PART_ALONE_MIN * named.requests as f64
             && !rate.is_clearly_above(others);
         is_alone.then(|| Self {
             id: id.clone(),

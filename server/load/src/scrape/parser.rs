@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use trimtab_proto::calls::{Outcome, Status, method};
+use trimtab_proto::requests::{Outcome, Status, method};
 
 use super::error::ScrapeError;
 use super::names::{
@@ -96,8 +96,10 @@ impl Parser {
             rows.partition(|row| row.served.is_some_and(Served::is_grpc));
         // Each protocol uses its first row that has calls, or else its first row: `false` is less
         // than `true`, and `min_by_key` returns the first of equal items.
-        let chosen =
-            [http, grpc].map(|rows| rows.into_iter().min_by_key(|row| row.calls.calls() == 0));
+        let chosen = [http, grpc].map(|rows| {
+            rows.into_iter()
+                .min_by_key(|row| row.requests.requests() == 0)
+        });
         let served = chosen.into_iter().flatten().reduce(Scrape::join);
         if served.is_none() && self.metrics.is_empty() {
             return Err(ScrapeError::NoMetrics);
@@ -229,7 +231,7 @@ impl Parser {
         } else {
             ROUTES_MAX
         };
-        if scrape.calls.of(&route).is_empty() && scrape.calls.methods().len() >= room {
+        if scrape.requests.of(&route).is_empty() && scrape.requests.methods().len() >= room {
             route = method::OTHER.to_owned();
             scrape.has_overflow = true;
         }
@@ -244,7 +246,7 @@ impl Parser {
         let value = value.unwrap_or_default();
         let sums = if is_count {
             Sums {
-                calls: value as u64,
+                requests: value as u64,
                 ..Sums::default()
             }
         } else {
@@ -253,7 +255,7 @@ impl Parser {
                 ..Sums::default()
             }
         };
-        scrape.calls.add(
+        scrape.requests.add(
             &route,
             Row {
                 status,

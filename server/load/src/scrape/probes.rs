@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::requests::method::OTHER;
 
 use crate::rate::clearly_exceeds;
 use crate::table::{Sums, Table};
@@ -50,43 +50,46 @@ fn guess_path(name: &str) -> String {
 
 /// Whether most of these calls may be probes that have no route of their own. `seconds` is the sum
 /// over the instances.
-pub fn may_be_most(calls: &Table, seconds: f64) -> bool {
-    let unnamed = unnamed(calls);
-    unnamed > calls.calls() as f64 / 2.0 && !clearly_exceeds(unnamed, UNNAMED_PER_SECOND * seconds)
+pub fn may_be_most(requests: &Table, seconds: f64) -> bool {
+    let unnamed = unnamed(requests);
+    unnamed > requests.requests() as f64 / 2.0
+        && !clearly_exceeds(unnamed, UNNAMED_PER_SECOND * seconds)
 }
 
 /// The number of calls that probes do not explain. 0 unless that is beyond chance.
-pub fn unexplained(calls: &Table, seconds: f64) -> f64 {
-    let unnamed = unnamed(calls);
+pub fn unexplained(requests: &Table, seconds: f64) -> f64 {
+    let unnamed = unnamed(requests);
     let both = [
         (unnamed, UNNAMED_PER_SECOND),
-        (calls.calls() as f64 - unnamed, NAMED_PER_SECOND),
+        (requests.requests() as f64 - unnamed, NAMED_PER_SECOND),
     ];
     let clear = both
         .into_iter()
-        .filter(|(calls, rate)| clearly_exceeds(*calls, rate * seconds));
-    clear.map(|(calls, rate)| calls - rate * seconds).sum()
+        .filter(|(requests, rate)| clearly_exceeds(*requests, rate * seconds));
+    clear
+        .map(|(requests, rate)| requests - rate * seconds)
+        .sum()
 }
 
 /// The three most frequent routes, such as "GET /cart (12), other (3)".
-pub fn busiest(calls: &Table) -> String {
-    let mut routes: Vec<_> = calls
+pub fn busiest(requests: &Table) -> String {
+    let mut routes: Vec<_> = requests
         .methods()
-        .map(|(route, rows)| (route, rows.iter().sum::<Sums>().calls))
+        .map(|(route, rows)| (route, rows.iter().sum::<Sums>().requests))
         .collect();
-    routes.sort_by_key(|(_, calls)| Reverse(*calls));
+    routes.sort_by_key(|(_, requests)| Reverse(*requests));
 
     let busiest: Vec<String> = routes
         .iter()
         .take(3)
-        .map(|(route, calls)| format!("{route} ({calls})"))
+        .map(|(route, requests)| format!("{route} ({requests})"))
         .collect();
     busiest.join(", ")
 }
 
-fn unnamed(calls: &Table) -> f64 {
+fn unnamed(requests: &Table) -> f64 {
     let rows = [OTHER, "/", "GET /"]
         .into_iter()
-        .flat_map(|route| calls.of(route));
-    rows.filter(|row| row.is_success()).sum::<Sums>().calls as f64
+        .flat_map(|route| requests.of(route));
+    rows.filter(|row| row.is_success()).sum::<Sums>().requests as f64
 }

@@ -1,6 +1,6 @@
 //! Tests of the search for the cause of an incident.
 
-use trimtab_load::causes::{FailedCalls, Trouble, Troubled};
+use trimtab_load::causes::{FailedRequests, Trouble, Troubled};
 
 /// A caller, the service that it calls, and the number of its failed calls.
 type Edge = (&'static str, &'static str, u64);
@@ -9,7 +9,7 @@ const CHAIN: [Edge; 2] = [("web", "cart", 70), ("cart", "db", 70)];
 
 /// The cause of 60 errors of `service`. Each of the `alarmed` services has 60 errors too.
 fn cause_of(service: &str, alarmed: &[(&str, bool)], edges: &[Edge]) -> Option<String> {
-    let mut failed = FailedCalls::default();
+    let mut failed = FailedRequests::default();
     for (caller, called, errors) in edges {
         failed.add(caller.parse().unwrap(), called.parse().unwrap(), *errors);
     }

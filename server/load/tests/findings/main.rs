@@ -25,8 +25,8 @@ const SLOW: Release = Release {
 };
 
 /// A service that has been healthy for a quarter of an hour, and now gives v2 this share.
-fn with_share(calls_per_second: f64, percent: u32, v2: Release, seed: u64) -> Service {
-    let mut service = Service::new(calls_per_second, seed);
+fn with_share(requests_per_second: f64, percent: u32, v2: Release, seed: u64) -> Service {
+    let mut service = Service::new(requests_per_second, seed);
     service.run(15 * MINUTE);
     service.v2 = v2;
     service.shift(percent);
@@ -37,16 +37,16 @@ fn with_share(calls_per_second: f64, percent: u32, v2: Release, seed: u64) -> Se
 fn small_canary_that_fails_half_of_its_calls_is_found_and_refused() {
     for seed in 0..SEEDS {
         let mut service = with_share(15.0, 5, failing(0.5), seed);
-        service.assert_raises(Kind::ReleaseFails, 3 * MINUTE);
+        service.assert_raises(Kind::ReleaseHighErrorRate, 3 * MINUTE);
         service.run(3 * MINUTE);
 
         assert_eq!(
-            service.pages_of(Kind::ReleaseFails),
+            service.pages_of(Kind::ReleaseHighErrorRate),
             1,
             "{:?}",
             service.pages
         );
-        assert_eq!(service.objections_to_v2(), [Kind::ReleaseFails]);
+        assert_eq!(service.objections_to_v2(), [Kind::ReleaseHighErrorRate]);
     }
 }
 
@@ -54,10 +54,10 @@ fn small_canary_that_fails_half_of_its_calls_is_found_and_refused() {
 fn release_that_is_slow_after_the_switch_is_found_for_an_hour() {
     for seed in 0..SEEDS {
         let mut service = with_share(5.0, 100, SLOW, seed);
-        service.assert_raises(Kind::ReleaseSlow, 3 * MINUTE);
+        service.assert_raises(Kind::ReleaseHighLatency, 3 * MINUTE);
 
         service.run(55 * MINUTE);
-        assert_eq!(service.raised(), [Kind::ReleaseSlow]);
+        assert_eq!(service.raised(), [Kind::ReleaseHighLatency]);
         service.run(6 * MINUTE);
         assert_eq!((service.raised(), service.pages.len()), (vec![], 1));
     }
@@ -78,7 +78,7 @@ fn plan_that_accepts_a_slower_release_does_not_hide_a_later_slowdown() {
     assert_eq!(service.raised(), []);
 
     service.v2.latency_ms = 10_000.0;
-    service.assert_raises(Kind::ReleaseSlow, MINUTE);
+    service.assert_raises(Kind::ReleaseHighLatency, MINUTE);
 }
 
 #[test]
@@ -86,14 +86,14 @@ fn quiet_service_that_fails_all_calls_is_found() {
     for seed in 0..SEEDS {
         let mut service = with_share(0.5, 0, HEALTHY, seed);
         service.v1 = failing(1.0);
-        service.assert_raises(Kind::ServiceFails, 3 * MINUTE);
+        service.assert_raises(Kind::ServiceHighErrorRate, 3 * MINUTE);
     }
 }
 
 #[test]
 fn busy_service_has_its_alarm_within_seconds_and_loses_it_after_a_repair() {
     let mut service = with_share(500.0, 10, failing(0.2), 0);
-    service.assert_raises(Kind::ReleaseFails, 5);
+    service.assert_raises(Kind::ReleaseHighErrorRate, 5);
 
     service.run(5 * MINUTE);
     service.v2 = HEALTHY;
@@ -109,20 +109,20 @@ fn successes_that_collapse_after_the_switch_are_found() {
         client_errors: 1.0,
         ..HEALTHY
     };
-    for calls_per_second in [0.5, 5.0, 500.0] {
-        let mut service = with_share(calls_per_second, 100, not_found, 0);
-        service.assert_raises(Kind::ReleaseFails, 3 * MINUTE);
+    for requests_per_second in [0.5, 5.0, 500.0] {
+        let mut service = with_share(requests_per_second, 100, not_found, 0);
+        service.assert_raises(Kind::ReleaseHighErrorRate, 3 * MINUTE);
     }
 }
 
 #[test]
 fn failure_rate_near_the_threshold_pages_once() {
-    for (seed, calls_per_second) in (0..).zip([5.0, 20.0, 100.0, 1_000.0]) {
-        let mut service = with_share(calls_per_second, 0, HEALTHY, seed);
+    for (seed, requests_per_second) in (0..).zip([5.0, 20.0, 100.0, 1_000.0]) {
+        let mut service = with_share(requests_per_second, 0, HEALTHY, seed);
         service.v1 = failing(0.055);
         service.run(HOUR);
         assert_eq!(
-            service.pages_of(Kind::ServiceFails),
+            service.pages_of(Kind::ServiceHighErrorRate),
             1,
             "{:?}",
             service.pages
@@ -154,12 +154,12 @@ fn one_faulty_instance_does_not_count_against_its_release() {
         service.run(10 * MINUTE);
         assert_eq!(
             service.raised(),
-            [Kind::InstanceFails],
+            [Kind::InstanceHighErrorRate],
             "{:?}",
             service.pages
         );
         assert_eq!(
-            service.pages_of(Kind::ReleaseFails),
+            service.pages_of(Kind::ReleaseHighErrorRate),
             0,
             "{:?}",
             service.pages
@@ -180,12 +180,12 @@ fn instance_that_one_window_has_proven_faulty_counts_in_no_other() {
         service.run(10 * MINUTE);
 
         service.v2.has_dead_instance = true;
-        service.assert_raises(Kind::InstanceFails, MINUTE);
+        service.assert_raises(Kind::InstanceHighErrorRate, MINUTE);
         service.pages.clear();
         service.run(10 * MINUTE);
 
-        assert!(!service.raised().contains(&Kind::ReleaseFails));
-        let pages = service.pages_of(Kind::ReleaseFails);
+        assert!(!service.raised().contains(&Kind::ReleaseHighErrorRate));
+        let pages = service.pages_of(Kind::ReleaseHighErrorRate);
         assert_eq!(pages, 0, "{:?}", service.pages);
     }
 }
@@ -198,10 +198,10 @@ fn instance_that_was_faulty_does_not_hide_a_release_that_fails_later() {
     };
     for seed in 0..SEEDS {
         let mut service = with_share(15.0, 5, v2, seed);
-        service.assert_raises(Kind::InstanceFails, 5 * MINUTE);
+        service.assert_raises(Kind::InstanceHighErrorRate, 5 * MINUTE);
 
         service.v2.fails = 0.5;
-        service.assert_raises(Kind::ReleaseFails, 3 * MINUTE);
+        service.assert_raises(Kind::ReleaseHighErrorRate, 3 * MINUTE);
     }
 }
 
@@ -215,16 +215,16 @@ fn failing_on_last_instance(fails: f64) -> Release {
 
 #[test]
 fn instance_that_remains_in_an_outage_is_not_named() {
-    for calls_per_second in [0.5, 5.0, 100.0] {
+    for requests_per_second in [0.5, 5.0, 100.0] {
         for (seed, fails) in (0..SEEDS).zip([0.3, 1.0].into_iter().cycle()) {
-            let mut service = with_share(calls_per_second, 0, HEALTHY, seed);
+            let mut service = with_share(requests_per_second, 0, HEALTHY, seed);
             service.v1 = failing_on_last_instance(fails);
-            service.assert_raises(Kind::ServiceFails, 5 * MINUTE);
+            service.assert_raises(Kind::ServiceHighErrorRate, 5 * MINUTE);
 
             // The ejected instances return just after the outage, and have only successes.
             service.v1 = HEALTHY;
             service.run(12 * MINUTE);
-            let pages = service.pages_of(Kind::InstanceFails);
+            let pages = service.pages_of(Kind::InstanceHighErrorRate);
             assert_eq!(pages, 0, "{:?}", service.pages);
         }
     }
@@ -239,7 +239,7 @@ fn ejections_in_one_release_do_not_blame_the_other_for_a_shared_outage() {
         service.v1 = failing_on_last_instance(0.3);
         service.v2 = failing(0.3);
         service.run(5 * MINUTE);
-        assert_eq!(service.raised(), [Kind::ServiceFails]);
+        assert_eq!(service.raised(), [Kind::ServiceHighErrorRate]);
         assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
     }
 }
@@ -252,7 +252,7 @@ fn few_calls_to_ejected_instances_do_not_make_the_remaining_one_an_outlier() {
             without_ejection: 0.05,
             ..failing_on_last_instance(1.0)
         };
-        service.assert_raises(Kind::ServiceFails, MINUTE);
+        service.assert_raises(Kind::ServiceHighErrorRate, MINUTE);
         assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
     }
 }
@@ -266,7 +266,7 @@ fn dead_instance_is_named_although_it_attracts_most_calls() {
         without_ejection: 0.05,
         ..HEALTHY
     };
-    service.assert_raises(Kind::InstanceFails, 10);
+    service.assert_raises(Kind::InstanceHighErrorRate, 10);
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn dead_first_instance_of_a_canary_is_named_as_soon_as_others_join() {
         has_dead_instance: true,
         ..HEALTHY
     };
-    service.assert_raises(Kind::InstanceFails, 10);
+    service.assert_raises(Kind::InstanceHighErrorRate, 10);
 }
 
 #[test]
@@ -291,7 +291,7 @@ fn faulty_instance_is_named_once_others_get_calls_beside_it() {
         has_dead_instance: true,
         ..HEALTHY
     };
-    service.assert_raises(Kind::InstanceFails, 20);
+    service.assert_raises(Kind::InstanceHighErrorRate, 20);
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn outage_before_a_canary_does_not_count_against_the_old_release() {
     service.shift(50);
     service.run(10 * MINUTE);
     assert_eq!(
-        service.pages_of(Kind::ReleaseFails),
+        service.pages_of(Kind::ReleaseHighErrorRate),
         0,
         "{:?}",
         service.pages
@@ -312,10 +312,15 @@ fn outage_before_a_canary_does_not_count_against_the_old_release() {
 }
 
 /// The alarms of a healthy service that ships a release every three hours.
-fn false_alarms(calls_per_second: f64, fails: f64, hours: u64, seed: u64) -> Vec<(Kind, String)> {
+fn false_alarms(
+    requests_per_second: f64,
+    fails: f64,
+    hours: u64,
+    seed: u64,
+) -> Vec<(Kind, String)> {
     let mut pages = Vec::new();
     for deploy in 0..hours / 3 {
-        let mut service = Service::new(calls_per_second, 1_000 * seed + deploy);
+        let mut service = Service::new(requests_per_second, 1_000 * seed + deploy);
         (service.v1, service.v2) = (failing(fails), failing(fails));
         for (percent, minutes) in [(0, 30), (5, 45), (50, 45), (100, 60)] {
             service.shift(percent);
@@ -330,19 +335,19 @@ const RATES: [f64; 7] = [0.05, 0.5, 2.0, 5.0, 20.0, 100.0, 1_000.0];
 
 #[test]
 fn healthy_services_have_no_alarm_during_a_deploy() {
-    for calls_per_second in RATES {
-        assert_eq!(false_alarms(calls_per_second, 0.01, 3, 0), []);
+    for requests_per_second in RATES {
+        assert_eq!(false_alarms(requests_per_second, 0.01, 3, 0), []);
     }
 }
 
 #[test]
 #[ignore = "it simulates 14 weeks"]
 fn healthy_services_have_under_one_false_alarm_in_a_week() {
-    for calls_per_second in RATES {
-        let in_two_weeks = false_alarms(calls_per_second, 0.01, 14 * 24, 1);
+    for requests_per_second in RATES {
+        let in_two_weeks = false_alarms(requests_per_second, 0.01, 14 * 24, 1);
         assert!(
             in_two_weeks.len() < 2,
-            "{calls_per_second}: {in_two_weeks:#?}"
+            "{requests_per_second}: {in_two_weeks:#?}"
         );
     }
 }

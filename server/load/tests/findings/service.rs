@@ -11,7 +11,7 @@ use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::{
-    Change, Command, NewCanary, Register, ServiceShift, Shift, StartRollout, SteerRollout, Target,
+    Change, Command, NewCanary, Register, ServiceShift, Shift, StartRollout, Target, UpdateRollout,
 };
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
 use trimtab_registry::name::{GroupName, ServiceName};
@@ -72,7 +72,7 @@ pub(crate) struct Service {
     pub(crate) v2: Release,
     /// Each alarm that has begun.
     pub(crate) pages: Vec<(Kind, String)>,
-    calls_per_second: f64,
+    requests_per_second: f64,
     random: SmallRng,
     name: ServiceName,
     registry: Registry,
@@ -86,12 +86,12 @@ pub(crate) struct Service {
 
 impl Service {
     /// v1 has all calls.
-    pub(crate) fn new(calls_per_second: f64, seed: u64) -> Self {
+    pub(crate) fn new(requests_per_second: f64, seed: u64) -> Self {
         let mut service = Self {
             v1: HEALTHY,
             v2: HEALTHY,
             pages: Vec::new(),
-            calls_per_second,
+            requests_per_second,
             random: SmallRng::seed_from_u64(seed),
             name: "s".parse().unwrap(),
             registry: Registry::new(),
@@ -150,7 +150,7 @@ impl Service {
             replace: false,
             change: Change::default(),
         }));
-        self.apply(&Command::SteerRollout(SteerRollout {
+        self.apply(&Command::UpdateRollout(UpdateRollout {
             service: self.name.clone(),
             action: Action::Promote,
             expected_id: None,
@@ -163,7 +163,7 @@ impl Service {
 
     pub(crate) fn run(&mut self, seconds: u64) {
         for _ in 0..seconds / PERIOD {
-            self.make_calls();
+            self.make_requests();
             self.update_alarms();
         }
     }
@@ -238,7 +238,7 @@ impl Service {
         }
     }
 
-    fn make_calls(&mut self) {
+    fn make_requests(&mut self) {
         let mut period = ServiceLoad::default();
         for (name, release) in [("v1", self.v1), ("v2", self.v2)] {
             let weight = self
@@ -246,13 +246,13 @@ impl Service {
                 .service(&self.name)
                 .unwrap()
                 .weight(&group(name));
-            let expected = self.calls_per_second * PERIOD as f64 * f64::from(weight) / 1e4;
+            let expected = self.requests_per_second * PERIOD as f64 * f64::from(weight) / 1e4;
 
             for number in 0..INSTANCES {
                 let of_instance = expected * release.part_of(number);
                 let is_dead = release.has_dead_instance && number == 0;
                 let fails = if is_dead { 1.0 } else { release.fails };
-                let load = self.calls(of_instance, Release { fails, ..release });
+                let load = self.requests(of_instance, Release { fails, ..release });
                 add(&mut period, &group(name), &format!("{name}-{number}"), load);
             }
         }
@@ -270,7 +270,7 @@ impl Service {
     }
 
     /// The calls to one instance.
-    fn calls(&mut self, expected: f64, release: Release) -> Load {
+    fn requests(&mut self, expected: f64, release: Release) -> Load {
         let errors = self.poisson(expected * release.fails);
         let answered = expected * (1.0 - release.fails);
         let client_errors = self.poisson(answered * release.client_errors);
@@ -286,7 +286,7 @@ impl Service {
         let counts: Vec<u32> = drawn.to_counts().into_iter().map(scale).collect();
 
         Load {
-            calls: successes + errors + client_errors,
+            requests: successes + errors + client_errors,
             errors,
             client_errors,
             latencies: Latencies::from_counts(&counts).unwrap(),
@@ -344,7 +344,7 @@ fn group(name: &str) -> GroupName {
 }
 
 fn add(service: &mut ServiceLoad, group: &GroupName, instance: &str, load: Load) {
-    if load.calls == 0 {
+    if load.requests == 0 {
         return;
     }
     let of_group = service.groups.entry(Some(group.clone())).or_default();

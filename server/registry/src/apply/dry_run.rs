@@ -81,7 +81,7 @@ impl Registry {
             | Command::Forget(_)
             | Command::Revoke(_)
             | Command::StartRollout(_)
-            | Command::SteerRollout(_)
+            | Command::UpdateRollout(_)
             | Command::MoveRollout(_)
             | Command::ConfirmNotification(_)
             | Command::SetClusterVersion(_) => self.applied().revision(),

@@ -130,7 +130,7 @@ pub(crate) fn plan(
     let route = earlier.route;
     // Without `force`, the new weights must not leave the calls without any instance.
     let is_failover = fails_over(service, &route, &rolled_back);
-    let has_destination = takes_calls(&route, &tallies) || is_failover;
+    let has_destination = takes_requests(&route, &tallies) || is_failover;
     if !force && route.weights != current.weights && !has_destination {
         return Err(none_ready(service, current, &route));
     }
@@ -139,7 +139,8 @@ pub(crate) fn plan(
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
     // If callers have instances to use but none is READY, all of those are SUSPECT.
-    if takes_calls(&route, &tallies) && check_ready(service, current, &route, &rolled_back).is_err()
+    if takes_requests(&route, &tallies)
+        && check_ready(service, current, &route, &rolled_back).is_err()
     {
         earlier.warnings.push(suspect_warning(service, &route));
     }
@@ -437,7 +438,7 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextSte
         let step = NextStep::new(purpose, verb)
             .service(service.name())
             .target(name);
-        takes_calls(&route, &tallies).then_some(step)
+        takes_requests(&route, &tallies).then_some(step)
     };
 
     let weighted = current.weights.iter().map(|(name, _)| name);
@@ -446,7 +447,7 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextSte
 
 /// Whether a group with weight has an instance that callers use. That includes SUSPECT ones: in an
 /// outage, live instances often fail to reach the registry for some seconds.
-fn takes_calls(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+fn takes_requests(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
     route
         .weights
         .iter()

@@ -149,7 +149,7 @@ impl Registry {
         if step as usize >= rollout.plan.steps.len() {
             rollout.has_shipped = true;
             rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
-            rollout.enter(State::Done, Finding::default(), change);
+            rollout.enter(State::Completed, Finding::default(), change);
         } else {
             rollout.enter(State::Progressing, Finding::default(), change);
             rollout.step = Some(step);
@@ -351,7 +351,7 @@ impl Registry {
 impl Rollout {
     /// Sets a new state, and clears the fields that applied only to the old one.
     fn enter(&mut self, state: State, finding: Finding, change: &Change) {
-        if self.state == State::Done {
+        if self.state == State::Completed {
             // The canaries had all calls, which is the position after the last step. `step` must
             // record that, because the state will no longer show it.
             self.step = Some(self.plan.steps.len() as u32);
@@ -365,7 +365,7 @@ impl Rollout {
         if !self.is_live() {
             self.stepped_back_from = None;
         }
-        self.awaits_teardown &= state == State::Done;
+        self.awaits_teardown &= state == State::Completed;
     }
 }
 

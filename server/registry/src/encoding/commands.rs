@@ -7,7 +7,7 @@ use crate::model::command::{
     AdjustInstance, Adjustment, AllowSource, Change, Command, ConfirmNotification, Deregister,
     ExpireLeases, Expiry, Forget, KnownRoute, MoveRollout, Register, RegisterBatch, RemoveSource,
     Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout,
-    SteerRollout, SyncInstances, Target, Teardown, Undo,
+    SyncInstances, Target, Teardown, Undo, UpdateRollout,
 };
 use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
@@ -28,7 +28,7 @@ oneof!(Command {
     11 SetClusterVersion: u32 = [uint32],
     12 Revoke: Wire<Revoke> = [message],
     13 StartRollout: Wire<StartRollout> = [message],
-    14 SteerRollout: Wire<SteerRollout> = [message],
+    14 UpdateRollout: Wire<UpdateRollout> = [message],
     15 MoveRollout: Wire<MoveRollout> = [message],
     16 SyncInstances: Wire<SyncInstances> = [message],
     17 AllowSource: Wire<AllowSource> = [message],

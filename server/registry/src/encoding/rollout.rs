@@ -4,7 +4,7 @@ use prost::bytes::Bytes;
 
 use super::{DecodeError, Field, Message, Wire, enumeration, message, required_message, unknown};
 use crate::model::command::{
-    Change, ConfirmNotification, MoveRollout, NewCanary, StartRollout, SteerRollout,
+    Change, ConfirmNotification, MoveRollout, NewCanary, StartRollout, UpdateRollout,
 };
 use crate::model::rollout::{
     Action, Canary, Cause, Exit, Finding, IfHeld, IfNoData, Move, Notification, NotificationKind,
@@ -24,7 +24,7 @@ message!(NewCanary {
     2 group: String = [string],
 });
 
-message!(SteerRollout {
+message!(UpdateRollout {
     1 service: String = [string],
     2 action: u32 = [uint32],
     3 expected_id: Option<u64> = [uint64, optional],
@@ -173,7 +173,7 @@ enumeration!(State {
     1 Progressing,
     2 Paused,
     3 Held,
-    4 Done,
+    4 Completed,
     5 RolledBack,
     6 TakenOver,
     7 Passed,

@@ -61,7 +61,7 @@ message!(ClusterState {
 
 message!(ClusterRequest {
     1 request_id: String = [string],
-    2 what: String = [string],
+    2 description: String = [string],
     3 revision: u64 = [uint64],
     4 subject: Option<Wire<Subject>> = [message, optional],
     5 changed: bool = [bool],
@@ -76,7 +76,7 @@ message!(Subject {
 message!(ClusterChange {
     1 revision: u64 = [uint64],
     2 at_ms: u64 = [uint64],
-    3 what: String = [string],
+    3 description: String = [string],
     4 author: Option<Wire<Author>> = [message, optional],
     5 reason: String = [string],
 });
@@ -436,7 +436,7 @@ pub(crate) struct AskedFields {
     #[prost(string, optional, tag = 7)]
     start_rollout: Option<String>,
     #[prost(uint32, optional, tag = 8)]
-    steer_rollout: Option<u32>,
+    update_rollout: Option<u32>,
     #[prost(message, optional, tag = 9)]
     rules: Option<Wire<Rules>>,
     #[prost(string, optional, tag = 10)]
@@ -460,7 +460,7 @@ impl Field<AskedFields> for Asked {
             Self::Teardown(group) => wire.teardown = Some(group.to_wire()),
             Self::TeardownPredecessors(group) => wire.teardown_predecessors = Some(group.to_wire()),
             Self::StartRollout(group) => wire.start_rollout = Some(group.to_wire()),
-            Self::SteerRollout(action) => wire.steer_rollout = Some(action.to_wire()),
+            Self::UpdateRollout(action) => wire.update_rollout = Some(action.to_wire()),
             Self::Adjust(instance, adjustment) => {
                 wire.instance = instance.to_wire();
                 wire.adjustment = adjustment.to_wire();
@@ -487,8 +487,8 @@ impl Field<AskedFields> for Asked {
         if let Some(group) = wire.start_rollout {
             return Ok(Self::StartRollout(Field::from_wire(group)?));
         }
-        if let Some(action) = wire.steer_rollout {
-            return Ok(Self::SteerRollout(Field::from_wire(action)?));
+        if let Some(action) = wire.update_rollout {
+            return Ok(Self::UpdateRollout(Field::from_wire(action)?));
         }
 
         let adjustment = wire.adjustment.ok_or_else(|| unknown("Asked"))?;

@@ -39,7 +39,7 @@ impl Registry {
             latest.is_bake()
                 && !matches!(
                     latest.state,
-                    State::Passed | State::NotAnalyzed | State::Done
+                    State::Passed | State::NotAnalyzed | State::Completed
                 )
         })
     }

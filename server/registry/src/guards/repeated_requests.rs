@@ -94,8 +94,8 @@ impl Registry {
         let request_id = change.request_id.clone();
         if let Some(earlier) = self.cluster_request(change) {
             let request_id = request_id.to_string();
-            if earlier.what != what {
-                let earlier = earlier.what.clone();
+            if earlier.description != what {
+                let earlier = earlier.description.clone();
                 return Err(Rejection::RequestIdReused {
                     request_id,
                     earlier,
@@ -126,7 +126,7 @@ impl Registry {
         }
         cluster.requests.push_back(Arc::new(ClusterRequest {
             request_id,
-            what,
+            description: what,
             revision: self.applied.revision(),
             subject,
             changed: !done.events.is_empty(),
@@ -137,7 +137,9 @@ impl Registry {
     /// Whether a conflicting request was answered after `started`, or may have been.
     fn is_overtaken(&self, started: Revision, what: &str, subject: &Subject) -> bool {
         let mut conflicts = self.cluster.requests.iter().filter(|request| {
-            request.revision > started && request.what != what && request.subject.overlaps(subject)
+            request.revision > started
+                && request.description != what
+                && request.subject.overlaps(subject)
         });
 
         // Only a real change overtakes a revocation. Otherwise a stolen operator certificate could

@@ -23,7 +23,7 @@ pub(crate) enum Asked {
     TeardownPredecessors(GroupName),
     Adjust(InstanceId, Adjustment),
     StartRollout(GroupName),
-    SteerRollout(Action),
+    UpdateRollout(Action),
 }
 
 /// An answered request. Each service that the request names stores a copy.
@@ -52,7 +52,7 @@ impl Asked {
             | Self::Teardown(_)
             | Self::TeardownPredecessors(_)
             | Self::StartRollout(_)
-            | Self::SteerRollout(_) => None,
+            | Self::UpdateRollout(_) => None,
         }
     }
 
@@ -60,7 +60,7 @@ impl Asked {
     pub(crate) fn is_idempotent(&self) -> bool {
         !matches!(
             self,
-            Self::Rollback(Undo::LastChange) | Self::SteerRollout(Action::Promote)
+            Self::Rollback(Undo::LastChange) | Self::UpdateRollout(Action::Promote)
         )
     }
 
@@ -70,11 +70,11 @@ impl Asked {
     pub(crate) fn overrules(&self, newer: &Self) -> bool {
         let takes_back = matches!(
             self,
-            Self::Rollback(Undo::Group(_)) | Self::SteerRollout(Action::Abort)
+            Self::Rollback(Undo::Group(_)) | Self::UpdateRollout(Action::Abort)
         );
         let is_minor = matches!(
             newer,
-            Self::SteerRollout(_) | Self::Shift(Target::Keep, None, Some(_))
+            Self::UpdateRollout(_) | Self::Shift(Target::Keep, None, Some(_))
         );
         takes_back && is_minor
     }
@@ -115,7 +115,7 @@ impl fmt::Display for Asked {
                 write!(f, "a teardown of the releases replaced by {group}")
             }
             Self::StartRollout(group) => write!(f, "a rollout of {group}"),
-            Self::SteerRollout(action) => write!(f, "`rollout {action}`"),
+            Self::UpdateRollout(action) => write!(f, "`rollout {action}`"),
             Self::Adjust(id, Adjustment::Drain(_) | Adjustment::DrainProcess(_)) => {
                 write!(f, "a drain of instance {id}")
             }

@@ -18,7 +18,7 @@ pub struct ClusterChange {
     /// The time of the request, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The change, for example "remove replica 2".
-    pub what: String,
+    pub description: String,
     /// The client that requested the change.
     pub author: Author,
     /// The reason for the change.
@@ -46,7 +46,7 @@ pub(crate) struct ClusterState {
 pub(crate) struct ClusterRequest {
     pub(crate) request_id: RequestId,
     /// A description of the request, for example "remove source east".
-    pub(crate) what: String,
+    pub(crate) description: String,
     pub(crate) revision: Revision,
     pub(crate) subject: Subject,
     pub(crate) changed: bool,

@@ -52,7 +52,7 @@ pub enum Command {
     /// Start a rollout.
     StartRollout(StartRollout),
     /// Pause, resume, promote or abort a rollout.
-    SteerRollout(SteerRollout),
+    UpdateRollout(UpdateRollout),
     /// Apply a decision of the leader about a rollout.
     MoveRollout(MoveRollout),
     /// Record that the webhook has received a notification.
@@ -82,7 +82,7 @@ impl Command {
             Self::Forget(asked) => Some(&asked.change.author.identity),
             Self::Revoke(asked) => Some(&asked.change.author.identity),
             Self::StartRollout(asked) => Some(&asked.change.author.identity),
-            Self::SteerRollout(asked) => Some(&asked.change.author.identity),
+            Self::UpdateRollout(asked) => Some(&asked.change.author.identity),
             Self::SyncInstances(asked) => Some(&asked.identity),
             Self::AllowSource(asked) => Some(&asked.change.author.identity),
             Self::RemoveSource(asked) => Some(&asked.change.author.identity),
@@ -459,7 +459,7 @@ pub struct NewCanary {
 
 /// An operator's request about the newest rollout of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SteerRollout {
+pub struct UpdateRollout {
     /// One of the services of the rollout.
     pub service: ServiceName,
     /// What to do.

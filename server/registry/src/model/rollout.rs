@@ -99,7 +99,7 @@ pub struct Canary {
     pub restarts: Vec<Restart>,
 }
 
-/// The state of a rollout. In `Done` and the states below it, the rollout has ended.
+/// The state of a rollout. In `Completed` and the states below it, the rollout has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// The rollout waits for enough ready instances for the first step.
@@ -111,7 +111,7 @@ pub enum State {
     /// The step has not passed in time. A canary that is worse is still rolled back.
     Held,
     /// The canaries got all calls.
-    Done,
+    Completed,
     /// The canaries lost all calls.
     RolledBack,
     /// The weights were changed in another way.
@@ -234,7 +234,7 @@ impl Rollout {
     /// before the first step.
     pub fn position(&self) -> Option<u32> {
         match self.state {
-            State::Done => Some(self.plan.steps.len() as u32),
+            State::Completed => Some(self.plan.steps.len() as u32),
             _ => self.step,
         }
     }
@@ -326,7 +326,7 @@ impl fmt::Display for State {
             Self::Progressing => "progressing",
             Self::Paused => "paused",
             Self::Held => "held",
-            Self::Done => "done",
+            Self::Completed => "completed",
             Self::RolledBack => "rolled back",
             Self::TakenOver => "taken over",
             Self::Passed => "passed",

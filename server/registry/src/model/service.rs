@@ -508,7 +508,7 @@ impl Service {
         let reported = self.reported_route()?;
         let tallies = self.tally();
         let mut weights = self.route.as_ref()?.weights.iter();
-        let is_served = weights.all(|(name, _)| self.can_take_calls(name, &tallies));
+        let is_served = weights.all(|(name, _)| self.can_take_requests(name, &tallies));
         (!is_served).then(|| Arc::new(reported))
     }
 
@@ -519,10 +519,10 @@ impl Service {
         let newest = self.known_route.as_ref()?;
 
         let tallies = self.tally();
-        let can_take_calls = |name: &GroupName| self.can_take_calls(name, &tallies);
+        let can_take_requests = |name: &GroupName| self.can_take_requests(name, &tallies);
 
-        let weights = newest.weights.keep(can_take_calls)?;
-        let reported = newest.route().keep_rules(can_take_calls).next(weights);
+        let weights = newest.weights.keep(can_take_requests)?;
+        let reported = newest.route().keep_rules(can_take_requests).next(weights);
 
         // The report adds nothing if it equals the restored route, either as it was reported or
         // without the groups that cannot take calls.
@@ -534,7 +534,7 @@ impl Service {
     }
 
     /// Whether a group has a ready instance, and is neither rolled back nor being torn down.
-    fn can_take_calls(&self, name: &GroupName, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+    fn can_take_requests(&self, name: &GroupName, tallies: &BTreeMap<GroupName, Tally>) -> bool {
         let is_excluded = |group: &Group| group.retiring || group.rolled_back_by.is_some();
         !self.group(name).is_some_and(is_excluded)
             && tallies.get(name).is_some_and(|tally| tally.ready > 0)

@@ -36,7 +36,7 @@ fn identity_is_revoked_until_it_is_restored() {
     let whats = world
         .registry
         .cluster_changes()
-        .map(|change| change.what.clone());
+        .map(|change| change.description.clone());
     let expected = [format!("restore {CART}"), format!("revoke {CART}")];
     assert_eq!(whats.collect::<Vec<_>>(), expected);
 }
@@ -156,7 +156,10 @@ fn ended_services_are_in_the_history_of_the_cluster() {
     let lease = world.lease("unused", "v1-0");
     world.ask(&deregister(lease)).unwrap();
     world.ask(&forget(&["unused", "unknown"])).unwrap();
-    let whats = world.registry.cluster_changes().map(|change| &*change.what);
+    let whats = world
+        .registry
+        .cluster_changes()
+        .map(|change| &*change.description);
     assert_eq!(
         whats.collect::<Vec<_>>(),
         ["forget unused", "end service s"]

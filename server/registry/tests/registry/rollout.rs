@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use trimtab_registry::command::{
     Change, Command, KnownRoute, MoveRollout, NewCanary, Register, ServiceShift, StartRollout,
-    SteerRollout,
+    UpdateRollout,
 };
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::RefusalKind;
@@ -33,8 +33,8 @@ pub(crate) fn start(canaries: &[(&str, &str)]) -> Command {
     Command::StartRollout(asked(canaries))
 }
 
-pub(crate) fn steering(of: &str, action: Action, change: Change) -> SteerRollout {
-    SteerRollout {
+pub(crate) fn steering(of: &str, action: Action, change: Change) -> UpdateRollout {
+    UpdateRollout {
         service: service(of),
         action,
         expected_id: None,
@@ -46,7 +46,7 @@ pub(crate) fn steering(of: &str, action: Action, change: Change) -> SteerRollout
 }
 
 pub(crate) fn steer(action: Action) -> Command {
-    Command::SteerRollout(steering("s", action, change()))
+    Command::UpdateRollout(steering("s", action, change()))
 }
 
 /// The move that a leader decides for the newest rollout of a service.
@@ -213,7 +213,7 @@ fn rollback_to_a_control_without_ready_instances_needs_force() {
     world.refused(&world.move_to(Move::RollBack));
     world.refused(&steer(Action::Abort));
     let abort = steering("s", Action::Abort, forced());
-    world.ask(&Command::SteerRollout(abort)).unwrap();
+    world.ask(&Command::UpdateRollout(abort)).unwrap();
     assert_eq!(world.stage(), "rolled back: v1=10000");
 }
 
@@ -281,7 +281,7 @@ fn repeated_requests_start_and_promote_once() {
         change: named("start"),
         ..asked(&[("s", "v2")])
     });
-    let promote = Command::SteerRollout(steering("s", Action::Promote, named("promote")));
+    let promote = Command::UpdateRollout(steering("s", Action::Promote, named("promote")));
     for command in [&start, &promote, &promote] {
         world.ask(command).unwrap();
     }
@@ -298,7 +298,7 @@ fn repeated_requests_start_and_promote_once() {
 fn result_of_a_check_resumes_only_the_pause_for_that_check() {
     let mut world = World::rolling_out();
     let checked = |step| {
-        Command::SteerRollout(SteerRollout {
+        Command::UpdateRollout(UpdateRollout {
             checked_step: Some(step),
             ..steering("s", Action::Resume, change())
         })

@@ -1,6 +1,6 @@
 //! What other commands do to a rollout, and what a rollout forbids.
 
-use trimtab_registry::command::{Change, Command, StartRollout, SteerRollout};
+use trimtab_registry::command::{Change, Command, StartRollout, UpdateRollout};
 use trimtab_registry::limits::{ANALYZED_ROLLOUTS_MAX, GROUPS_MAX};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Position;
@@ -10,7 +10,7 @@ use crate::rollout::{asked, start, steer, steering};
 use crate::world::*;
 
 fn abort_v2() -> Command {
-    Command::SteerRollout(SteerRollout {
+    Command::UpdateRollout(UpdateRollout {
         group: Some(group("v2")),
         ..steering("s", Action::Abort, change())
     })
@@ -48,7 +48,7 @@ fn in_each_state() -> Vec<World> {
         .collect();
     assert_eq!(
         states,
-        ["starting", "progressing", "paused", "held", "done"]
+        ["starting", "progressing", "paused", "held", "completed"]
     );
     worlds
 }
@@ -218,7 +218,7 @@ fn ship_with_timers(world: &mut World, name: &str, count: usize) {
         request.plan.teardown_after_seconds = Some(86_400);
         world.ask(&Command::StartRollout(request)).unwrap();
         let promote = steering(name, Action::PromoteAll, change());
-        world.ask(&Command::SteerRollout(promote)).unwrap();
+        world.ask(&Command::UpdateRollout(promote)).unwrap();
 
         world.ask(&deregister(previous)).unwrap();
         previous = lease;

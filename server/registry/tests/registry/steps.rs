@@ -69,7 +69,7 @@ pub(crate) enum Step {
     StartRollout(Vec<&'static str>, &'static str, bool, Change),
     Bake(&'static str, &'static str, bool),
     TeardownReplacedBy(&'static str, &'static str, Change),
-    SteerRollout(&'static str, Action, Change),
+    UpdateRollout(&'static str, Action, Change),
     MoveRollout(&'static str, Move),
     Revoke(&'static str, bool),
     /// A source, a service, and the id, group and status of each instance.
@@ -311,7 +311,7 @@ fn rollout_steps() -> impl Strategy<Value = Step> {
         (select(&SERVICES), select(&GROUPS), changes())
             .prop_map(|(of, name, change)| Step::TeardownReplacedBy(of, name, change)),
         (select(&SERVICES), select(actions), changes())
-            .prop_map(|(of, action, change)| Step::SteerRollout(of, action, change)),
+            .prop_map(|(of, action, change)| Step::UpdateRollout(of, action, change)),
         (select(&SERVICES), select(moves)).prop_map(|(of, to)| Step::MoveRollout(of, to)),
     ]
 }
@@ -437,8 +437,8 @@ impl Step {
                 expected: None,
                 change,
             }),
-            Step::SteerRollout(of, action, change) => {
-                Command::SteerRollout(steering(of, action, change))
+            Step::UpdateRollout(of, action, change) => {
+                Command::UpdateRollout(steering(of, action, change))
             }
             Step::MoveRollout(of, to) => Command::MoveRollout(decided(registry, of, to)),
             Step::Revoke(identity, restore) => revoke(identity, restore),

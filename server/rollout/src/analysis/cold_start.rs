@@ -24,7 +24,7 @@ pub(crate) struct ColdStarts {
     pub(crate) failures: u64,
     /// The calls since the last failure that was left out.
     #[prost(uint64, tag = "2")]
-    pub(crate) later_calls: u64,
+    pub(crate) later_requests: u64,
     /// How many more failures are left out for each instance that has had a call.
     #[prost(btree_map = "string, uint64", tag = "3")]
     allowances: BTreeMap<String, u64>,
@@ -58,13 +58,13 @@ impl ColdStarts {
             sample.cold_failures += failures;
 
             for load in [load, &mut sample.load] {
-                load.calls = load.calls.saturating_sub(failures);
+                load.requests = load.requests.saturating_sub(failures);
                 load.errors = load.errors.saturating_sub(failures);
             }
         }
 
-        self.later_calls = match sample.cold_failures {
-            0 => self.later_calls.saturating_add(sample.load.calls),
+        self.later_requests = match sample.cold_failures {
+            0 => self.later_requests.saturating_add(sample.load.requests),
             _ => 0,
         };
     }

@@ -15,7 +15,7 @@ use crate::step::SETTLING;
 
 /// A baseline needs so many calls, and [`SETTLING`] intervals. A shorter time would miss slow
 /// calls, such as long polls.
-pub(crate) const CALLS_MIN: f64 = 300.0;
+pub(crate) const REQUESTS_MIN: f64 = 300.0;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Baseline {
@@ -51,7 +51,7 @@ impl Baseline {
         failures: Threshold,
     ) -> Self {
         let all: Summary = minutes.iter().copied().sum();
-        let is_enough = all.failures.calls as f64 >= CALLS_MIN
+        let is_enough = all.failures.requests as f64 >= REQUESTS_MIN
             && all.seconds >= f64::from(SETTLING * interval_seconds);
         let newest = match minutes.first() {
             Some(newest) if is_enough => newest,
@@ -59,13 +59,13 @@ impl Baseline {
         };
 
         // At low traffic the median minute has no errors at all, so use longer periods.
-        let length = (CALLS_MIN * minutes.len() as f64 / all.failures.calls as f64).ceil();
+        let length = (REQUESTS_MIN * minutes.len() as f64 / all.failures.requests as f64).ceil();
         let periods = minutes
             .chunks(length as usize)
             .map(|period| period.iter().copied().sum::<Summary>());
         let failed = median(periods.map(|period| period.failures.part()));
         let newest_failed = Some(newest.failures.part());
-        let usual_faults = failures.above(failed.unwrap_or(0.0)) * newest.failures.calls as f64;
+        let usual_faults = failures.above(failed.unwrap_or(0.0)) * newest.failures.requests as f64;
         let is_outage = clearly_exceeds(newest.failures.faults as f64, usual_faults);
 
         let latency = median(minutes.iter().filter_map(Summary::mean_latency));
@@ -81,14 +81,14 @@ impl Baseline {
     /// Adds calls to the control from the first steps, until there are enough of them. These first
     /// calls give the mix of methods. They also give the failure rate and the latency, if the time
     /// before the rollout had too few calls for that.
-    pub(super) fn add_first_calls(
+    pub(super) fn add_first_requests(
         &mut self,
         intervals: u32,
         failures: Tally,
         unsuccessful: Tally,
         table: &Table,
     ) {
-        if self.has_first_calls() {
+        if self.has_first_requests() {
             return;
         }
 
@@ -101,7 +101,7 @@ impl Baseline {
             }
         }
 
-        if self.has_first_calls() {
+        if self.has_first_requests() {
             self.failed = self.failed.or(self.first_failures.mean());
             self.latency = self.latency.or(self.mix_latency());
         }
@@ -111,25 +111,25 @@ impl Baseline {
     /// whether it did.
     ///
     /// Errors from load vanish while both releases run, and return when one has all calls. So until
-    /// the canary `has_all_calls`, the baseline does not fall below the usual rate.
+    /// the canary `has_all_requests`, the baseline does not fall below the usual rate.
     pub(super) fn forget_outage(
         &mut self,
         minutes: Tally,
         threshold: Threshold,
-        has_all_calls: bool,
+        has_all_requests: bool,
     ) -> bool {
         let Some((baseline, now)) = self.failed.zip(minutes.mean()) else {
             return false;
         };
 
-        let lowest = if has_all_calls {
+        let lowest = if has_all_requests {
             0.0
         } else {
             self.usually_failed
         };
-        let highest_usual = threshold.above(now) * minutes.calls;
+        let highest_usual = threshold.above(now) * minutes.requests;
         let has_recovered =
-            baseline > lowest && clearly_exceeds(baseline * minutes.calls, highest_usual);
+            baseline > lowest && clearly_exceeds(baseline * minutes.requests, highest_usual);
         if has_recovered {
             self.failed = Some(now.max(lowest));
         }
@@ -151,7 +151,7 @@ impl Baseline {
         // A call of a method that is usually twice as slow as the baseline counts as two calls.
         let weighted = methods.filter_map(|(method, latency)| {
             let weight = self.mix.get(method)?.mean()? / baseline?;
-            Some(Tally::new(latency.total, weight * latency.calls))
+            Some(Tally::new(latency.total, weight * latency.requests))
         });
         weighted.sum()
     }
@@ -163,8 +163,8 @@ impl Baseline {
         (unsuccessful - failed).max(0.0)
     }
 
-    fn has_first_calls(&self) -> bool {
-        self.first_intervals >= SETTLING && self.first_failures.calls >= CALLS_MIN
+    fn has_first_requests(&self) -> bool {
+        self.first_intervals >= SETTLING && self.first_failures.requests >= REQUESTS_MIN
     }
 
     fn mix_latency(&self) -> Option<f64> {
@@ -176,7 +176,7 @@ impl Baseline {
 fn latencies(table: &Table) -> impl Iterator<Item = (&str, Tally)> {
     table.methods().filter_map(|(method, rows)| {
         let sums: Sums = rows.iter().filter(|row| row.is_success()).sum();
-        let latency = Tally::new(sums.micros as f64 / 1e3, sums.calls as f64);
+        let latency = Tally::new(sums.micros as f64 / 1e3, sums.requests as f64);
         (sums.micros > 0).then_some((&**method, latency))
     })
 }

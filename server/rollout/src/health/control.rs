@@ -17,7 +17,7 @@ const CONTROL_FAULTS: Threshold = Threshold::new(1.5, 0.01);
 /// A canary's wrong responses outweigh the control's calls without a success only up to this
 /// fraction. The canary may have removed a trait on purpose, and that must not cause a rollback to
 /// a control that fails many calls.
-const FAULTS_DESPITE_TRAITS_MAX: f64 = 0.05;
+const FAULTS_DESPITE_FEATURES_MAX: f64 = 0.05;
 
 /// All calls without a success after a step back, against those before it.
 const STEP_BACK_FAULTS: Threshold = Threshold::new(1.25, 0.01);
@@ -75,7 +75,7 @@ impl Health {
 
         let problem = if let Some(Unsuccessful { canary, control }) = self.state.control_problem {
             let is_outweighed =
-                self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX);
+                self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_FEATURES_MAX);
             (!is_outweighed).then(|| Control::Unsuccessful(Sides::new(canary, control)))
         } else if canary_fails {
             None
@@ -118,8 +118,8 @@ impl Health {
         // Fewer calls cannot have made the canary worse. If its fault has grown by itself, an undo
         // would do harm. So the canary counts with at most the rate from before the step back.
         let rate_before = before.mean()?;
-        let Tally { total, calls } = last_minute.canary;
-        let counted = last_minute.control + Tally::new(total.min(rate_before * calls), calls);
+        let Tally { total, requests } = last_minute.canary;
+        let counted = last_minute.control + Tally::new(total.min(rate_before * requests), requests);
 
         let usual_faults = self.state.baseline.client_faults();
         let threshold = STEP_BACK_FAULTS.above(rate_before - usual_faults);

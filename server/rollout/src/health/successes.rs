@@ -19,7 +19,7 @@ use crate::step::{DECAY, LONG_WINDOW};
 /// intervals as usually have this many successes.
 const EXPECTED_MIN: f64 = 10.0;
 
-/// The successes of a service for each interval. The `calls` of these tallies are not calls, but
+/// The successes of a service for each interval. The `requests` of these tallies are not calls, but
 /// the number of intervals that had a call.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Successes {
@@ -37,20 +37,20 @@ impl Successes {
     /// Takes these minutes as the usual ones.
     pub(super) fn from_history(minutes: &[Summary], interval_seconds: u32) -> Self {
         let all: Summary = minutes.iter().copied().sum();
-        let calls = all.failures.calls as f64;
-        if calls == 0.0 {
+        let requests = all.failures.requests as f64;
+        if requests == 0.0 {
             return Self::default();
         }
 
         // If calls arrive independently, this is their mean in an interval that has any.
-        let mean = calls / all.seconds * f64::from(interval_seconds);
+        let mean = requests / all.seconds * f64::from(interval_seconds);
         let per_interval = mean / (1.0 - (-mean).exp());
         let usual =
-            |count: f64| Tally::new(per_interval * count / calls, 1.0) * f64::from(LONG_WINDOW);
+            |count: f64| Tally::new(per_interval * count / requests, 1.0) * f64::from(LONG_WINDOW);
 
         let client_errors = all.client_faults as f64;
         Self {
-            usual: usual(calls - all.failures.faults as f64 - client_errors),
+            usual: usual(requests - all.failures.faults as f64 - client_errors),
             usual_client_errors: usual(client_errors),
             recent: Tally::default(),
         }

@@ -27,7 +27,7 @@ const FAILED_MIN: u32 = 3;
 
 /// No instance serves this many calls between two scrapes. A larger growth is dropped, so that sums
 /// over hours do not overflow.
-const CALLS_MAX: u64 = 1 << 28;
+const REQUESTS_MAX: u64 = 1 << 28;
 
 #[derive(Debug)]
 pub(super) struct Scraped {
@@ -44,7 +44,7 @@ pub(super) struct Scraped {
     lower_scrapes: u32,
     failed_in_a_row: u32,
     current: Entry,
-    calls: Table,
+    requests: Table,
     /// This instance's part of the calls that callers have reported since the last scrape that
     /// counted. It is used if the instance does not count calls itself.
     reported: f64,
@@ -56,9 +56,9 @@ pub(super) struct Entry {
     pub(super) answered: u32,
     pub(super) failed: u32,
     dropped: u32,
-    /// The time in which `calls` and the counters have grown.
+    /// The time in which `requests` and the counters have grown.
     pub(super) seconds: f64,
-    pub(super) calls: f64,
+    pub(super) requests: f64,
     /// The growth of the counters, and the values of the gauges.
     pub(super) metrics: BTreeMap<Metric, f64>,
 }
@@ -76,7 +76,7 @@ impl Scraped {
             lower_scrapes: 0,
             failed_in_a_row: 0,
             current: Entry::default(),
-            calls: Table::default(),
+            requests: Table::default(),
             reported: 0.0,
         }
     }
@@ -112,20 +112,23 @@ impl Scraped {
         );
 
         if let Some((earlier_at, earlier)) = &self.last {
-            let growth = scrape
-                .since(earlier)
-                .filter(|growth| growth.calls.rows().all(|row| row.sums.calls < CALLS_MAX));
+            let growth = scrape.since(earlier).filter(|growth| {
+                growth
+                    .requests
+                    .rows()
+                    .all(|row| row.sums.requests < REQUESTS_MAX)
+            });
             if let Some(growth) = growth {
                 entry.seconds += at.saturating_sub(*earlier_at).as_secs_f64();
-                entry.calls += growth
+                entry.requests += growth
                     .served
-                    .map_or(self.reported, |_| growth.calls.calls() as f64);
+                    .map_or(self.reported, |_| growth.requests.requests() as f64);
                 for (metric, value) in growth.metrics {
                     *entry.metrics.entry(metric).or_default() += value;
                 }
-                methods.count(at, &growth.calls);
-                self.calls
-                    .merge(&growth.calls.renamed(|route| methods.name(route)));
+                methods.count(at, &growth.requests);
+                self.requests
+                    .merge(&growth.requests.renamed(|route| methods.name(route)));
             } else {
                 entry.dropped += 1;
                 self.lower_scrapes += 1;
@@ -143,9 +146,9 @@ impl Scraped {
     /// Returns the served calls since the last interval, and the seconds that they cover.
     pub(super) fn end_interval(&mut self, reported: f64) -> (Table, f64) {
         self.reported += reported;
-        let served = (mem::take(&mut self.calls), self.current.seconds);
+        let served = (mem::take(&mut self.requests), self.current.seconds);
         self.window.push(mem::take(&mut self.current));
-        if self.counts_calls() && !self.has_several_workers() {
+        if self.counts_requests() && !self.has_several_workers() {
             served
         } else {
             Default::default()
@@ -160,7 +163,7 @@ impl Scraped {
         self.is_chosen && self.failed_in_a_row >= FAILED_MIN
     }
 
-    pub(super) fn counts_calls(&self) -> bool {
+    pub(super) fn counts_requests(&self) -> bool {
         self.last
             .as_ref()
             .is_some_and(|(_, scrape)| scrape.served.is_some())

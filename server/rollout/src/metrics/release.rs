@@ -31,13 +31,13 @@ pub(crate) struct Release {
     pub(crate) seconds: f64,
     /// The levels of the median instance.
     pub(crate) levels: BTreeMap<Metric, Level>,
-    counts_calls: bool,
+    counts_requests: bool,
 }
 
 /// The calls that some instances have served, and the growth of their counters in that time.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
-    pub(crate) calls: f64,
+    pub(crate) requests: f64,
     pub(crate) counters: BTreeMap<Metric, f64>,
 }
 
@@ -61,7 +61,7 @@ impl Release {
         let mut with_workers = 0;
         for (id, instance) in instances.clone() {
             release.instances += 1;
-            release.counts_calls |= instance.counts_calls();
+            release.counts_requests |= instance.counts_requests();
             release.is_silent |= instance.is_unreadable();
             if instance.has_several_workers() {
                 with_workers += 1;
@@ -129,7 +129,7 @@ impl Release {
         match self.problem.as_ref().or(control.problem.as_ref()) {
             Some(problem) => MetricsGap::Scrape(problem.clone()),
             None if self.instances.min(control.instances) == 0 => MetricsGap::NotConfigured,
-            None if control.counts_calls => MetricsGap::OnlyProbes,
+            None if control.counts_requests => MetricsGap::OnlyProbes,
             None => MetricsGap::NoRequestSeries,
         }
     }
@@ -142,7 +142,7 @@ impl Usage {
     }
 
     fn add(&mut self, entry: &Entry) {
-        self.calls += entry.calls;
+        self.requests += entry.requests;
         for (metric, value) in &entry.metrics {
             if metric.is_counter() {
                 *self.counters.entry(*metric).or_default() += value;

@@ -16,7 +16,7 @@ use crate::step::Phase;
 const CHANCE: f64 = 0.001;
 
 /// A method is rare if the canary has fewer calls of it than this in an average interval.
-const RARE_CALLS: f64 = 2.0;
+const RARE_REQUESTS: f64 = 2.0;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Count {
@@ -54,11 +54,11 @@ impl Count {
         threshold: Threshold,
         canary: Breakdown,
         control: Tally,
-        calls: Sides<f64>,
+        requests: Sides<f64>,
     ) -> (Totals, Option<Tolerance>) {
-        let tolerance = self.test.add(threshold, &canary, control, calls);
+        let tolerance = self.test.add(threshold, &canary, control, requests);
         let tolerated =
-            tolerance.map(|tolerance| Tally::new(tolerance.rate, 1.0) * canary.all.calls);
+            tolerance.map(|tolerance| Tally::new(tolerance.rate, 1.0) * canary.all.requests);
         let totals = Totals {
             tolerated: tolerated.unwrap_or_default(),
             canary,
@@ -79,7 +79,7 @@ impl Count {
         let is_due = step.phase == Phase::Bake
             && context.is_time_over()
             && clock.counted % step.intervals < clock.added;
-        let is_rare = self.step.canary.all.calls < RARE_CALLS * f64::from(clock.counted);
+        let is_rare = self.step.canary.all.requests < RARE_REQUESTS * f64::from(clock.counted);
         is_due && is_rare && self.step.is_worse()
     }
 
@@ -105,14 +105,14 @@ impl Totals {
 
     /// The faults of the canary beyond the threshold. It is negative if there are fewer.
     pub(super) fn excess(&self) -> f64 {
-        self.canary.all.total - self.threshold().unwrap_or(1.0) * self.canary.all.calls
+        self.canary.all.total - self.threshold().unwrap_or(1.0) * self.canary.all.requests
     }
 
     /// Whether the canary is clearly beyond the threshold, even without its worst part.
     pub(super) fn is_clearly_beyond(&self) -> bool {
         let rest = self.canary.without_worst();
         self.threshold()
-            .is_some_and(|rate| clearly_exceeds(rest.total, rate * rest.calls))
+            .is_some_and(|rate| clearly_exceeds(rest.total, rate * rest.requests))
     }
 
     /// Whether one look at these totals proves the canary worse, even without its worst part.

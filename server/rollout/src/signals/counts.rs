@@ -37,11 +37,11 @@ use crate::step::{DECAY, MINUTE, Phase};
 const STORED_MAX: usize = 3;
 
 /// In an interval with fewer calls, the weights say more about the shares than the calls do.
-const FEW_CALLS: u64 = 20;
+const FEW_REQUESTS: u64 = 20;
 
 /// The calls that are divided by the weights in an interval with few calls. The number is so large
 /// that leaving out the calls of one part does not change the proportion.
-const NOMINAL_CALLS: f64 = 1e9;
+const NOMINAL_REQUESTS: f64 = 1e9;
 
 /// Evidence that has risen is stored at once if it is above this value.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
@@ -102,7 +102,7 @@ impl Comparison for Counts {
         }
 
         let (evidence_before, _) = self.evidence(context);
-        if interval.calls() > 0 {
+        if interval.requests() > 0 {
             self.add_all(context, interval);
             self.add_methods(context, interval);
         }
@@ -164,22 +164,26 @@ impl Counts {
             let ready = &context.ready[side];
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
-            self.outliers[side].add(&faults, sample.unnamed_calls(), ready);
+            self.outliers[side].add(&faults, sample.unnamed_requests(), ready);
 
             // After its share has risen, the canary's faults are known at once, and its successful
             // streams only when they end. So calls count when they begin.
-            faults.all.calls = (faults.all.calls + sample.opened.round()).max(faults.all.total);
+            faults.all.requests =
+                (faults.all.requests + sample.opened.round()).max(faults.all.total);
             faults
         });
 
         let control = self.without_outlier(&faults.control);
-        let calls = self.expected_parts(
+        let requests = self.expected_parts(
             context,
             interval,
-            Sides::new(faults.canary.all.calls, control.calls),
+            Sides::new(faults.canary.all.requests, control.requests),
         );
         let threshold = self.settings.threshold;
-        let (totals, tolerance) = self.state.all.add(threshold, faults.canary, control, calls);
+        let (totals, tolerance) = self
+            .state
+            .all
+            .add(threshold, faults.canary, control, requests);
         if self.fault == Fault::Failure {
             let bake = &mut self.state.bake;
             bake.add(&totals.canary, tolerance, threshold);
@@ -217,12 +221,12 @@ impl Counts {
     }
 
     /// In which proportion two equal releases would share the faults of an interval with these
-    /// `calls`. Both numbers are 0 if the interval is no evidence.
+    /// `requests`. Both numbers are 0 if the interval is no evidence.
     fn expected_parts(
         &self,
         context: &Context<'_>,
         interval: &Interval,
-        calls: Sides<f64>,
+        requests: Sides<f64>,
     ) -> Sides<f64> {
         // Above the bake, load alone can make the canary fail some calls, but hardly most of them.
         // So an interval there is evidence only if more than half of the last minute's calls had a
@@ -235,12 +239,12 @@ impl Counts {
         // proportion is taken from the weights instead of the calls.
         let is_sticky = Side::BOTH
             .iter()
-            .any(|side| interval.sides[*side].load.sticky_calls > 0);
-        if interval.calls() < FEW_CALLS && !is_sticky && context.origin != Origin::Instances {
+            .any(|side| interval.sides[*side].load.sticky_requests > 0);
+        if interval.requests() < FEW_REQUESTS && !is_sticky && context.origin != Origin::Instances {
             let share = context.step.part();
-            return Sides::new(share, 1.0 - share).map(|part| NOMINAL_CALLS * part);
+            return Sides::new(share, 1.0 - share).map(|part| NOMINAL_REQUESTS * part);
         }
-        calls
+        requests
     }
 
     fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
@@ -250,8 +254,11 @@ impl Counts {
         // left out only together with their whole interval.
         let is_skipped = interval.sides.canary.cold_failures > 0
             || self.outliers.canary.standing_out().next().is_some();
-        let calls =
-            self.expected_parts(context, interval, tables.map(|table| table.calls() as f64));
+        let requests = self.expected_parts(
+            context,
+            interval,
+            tables.map(|table| table.requests() as f64),
+        );
 
         let methods = &mut self.state.methods;
         for (name, _) in Side::BOTH
@@ -281,7 +288,7 @@ impl Counts {
             }
             if !is_skipped {
                 let threshold = with_one_point(self.settings.threshold);
-                count.add(threshold, faults.canary, faults.control.all, calls);
+                count.add(threshold, faults.canary, faults.control.all, requests);
             }
         }
     }
@@ -354,8 +361,8 @@ impl Counts {
             return self.report(classification, self.main_method());
         } else if let Some(missing) = self.missing_for_bake(context) {
             missing
-        } else if step.canary.all.calls == 0.0 {
-            let excluded = context.calls.canary;
+        } else if step.canary.all.requests == 0.0 {
+            let excluded = context.requests.canary;
             Assessment::new(
                 Classification::NotJudged,
                 NoData::NoCanaryRequests { excluded },
@@ -368,12 +375,12 @@ impl Counts {
         };
 
         let metric = step.metric(self.fault.noun());
-        if metric.is_beyond
+        if metric.exceeds_threshold
             && assessment.classification < Classification::Inconclusive
             && let Some(outlier) = step.canary.outlier()
         {
             assessment.add(Errors::OutlierExcluded(outlier));
-        } else if metric.is_beyond && assessment.classification == Classification::Passes {
+        } else if metric.exceeds_threshold && assessment.classification == Classification::Passes {
             let worst = step
                 .canary
                 .worst()
@@ -400,7 +407,7 @@ impl Counts {
         } else if self.fault != Fault::Failure {
             None
         } else if quiet::is_quiet(context) {
-            quiet::missing_calls(context, step)
+            quiet::missing_requests(context, step)
         } else {
             self.state.bake.missing_proof(step)
         }

@@ -9,7 +9,7 @@ use trimtab_load::scrape::names::Metric;
 use trimtab_load::table::{Method, Row, Sums};
 use trimtab_load::threshold::Threshold;
 use trimtab_load::window::Window;
-use trimtab_proto::calls::method;
+use trimtab_proto::requests::method;
 use trimtab_proto::v1::MetricUnit;
 use trimtab_registry::rollout::SAFE_SHARE_MAX;
 
@@ -70,7 +70,7 @@ impl Comparison for Latency {
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
-        if interval.calls() > 0 {
+        if interval.requests() > 0 {
             self.add_methods(context, interval);
             self.step.add(context, interval);
         }
@@ -120,7 +120,7 @@ impl Comparison for Latency {
         // The canary is cold if a value passes only because of the allowance for compiling.
         let is_cold = comparisons.iter().any(|compared| {
             compared.metric.canary() > compared.metric.threshold() - mean.allowance
-                && !compared.metric.is_beyond
+                && !compared.metric.exceeds_threshold
         });
         self.verdict
             .judge(comparisons, is_cold.then_some(NoData::StillCompiling))
@@ -156,7 +156,7 @@ impl Latency {
 
             let control: Sums = tables.control.of(name).iter().filter(is_timed).sum();
             let body = self.bodies.entry(name.clone()).or_default();
-            *body += Tally::new(control.body_micros as f64 / 1e3, control.calls as f64);
+            *body += Tally::new(control.body_micros as f64 / 1e3, control.requests as f64);
             let counts_body = body.mean().is_some_and(|mean| mean < BODY_MS_MAX);
 
             let latencies = tables.map(|table| {
@@ -164,7 +164,7 @@ impl Latency {
                 for Row { set, sums, .. } in table.of(name).iter().filter(is_timed) {
                     let micros =
                         sums.micros as f64 + f64::from(counts_body) * sums.body_micros as f64;
-                    latencies.count(*set, Tally::new(micros / 1e3, sums.calls as f64));
+                    latencies.count(*set, Tally::new(micros / 1e3, sums.requests as f64));
                 }
                 latencies
             });
@@ -208,7 +208,7 @@ impl Latency {
         let factor = means.map_or(1.0, |(rest, all)| rest / all);
         let without_worst = Sides::new(factor * mean.metric.canary(), mean.metric.control());
 
-        if !mean.rule.is_beyond(without_worst) {
+        if !mean.rule.exceeds_threshold(without_worst) {
             mean.classification = Classification::Inconclusive;
             mean.remark = Some(outlier.unwrap_or(Caveat::OnlySlowestInstance));
         }
@@ -301,8 +301,12 @@ impl StepWindows {
         self.instances.push(instances);
 
         if !loads.control.is_timed() && context.origin != Origin::Instances {
-            let in_flight = loads
-                .map(|load| Tally::new(1e3 * load.time_in_flight.as_secs_f64(), load.calls as f64));
+            let in_flight = loads.map(|load| {
+                Tally::new(
+                    1e3 * load.time_in_flight.as_secs_f64(),
+                    load.requests as f64,
+                )
+            });
             self.estimate.add(now, &in_flight.map(Breakdown::from));
         }
     }
@@ -317,7 +321,7 @@ fn compile_ms(context: &Context<'_>) -> Option<f64> {
 
     let cpu = context.metrics.as_ref().map(|release| {
         let seconds = *release.window.counters.get(&Metric::Cpu)?;
-        Tally::new(1e3 * seconds, release.window.calls).mean()
+        Tally::new(1e3 * seconds, release.window.requests).mean()
     });
     let Sides { canary, control } = cpu.both()?;
     Some((canary - control).max(0.0))

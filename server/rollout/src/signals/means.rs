@@ -182,7 +182,7 @@ fn explain_remark(compared: &Compared) -> Option<Mean> {
     let quantity = compared.rule.quantity.clone();
     Some(if compared.classification == Classification::NotJudged {
         Mean::Skipped(quantity, caveat)
-    } else if compared.metric.is_beyond {
+    } else if compared.metric.exceeds_threshold {
         Mean::Excused(quantity, caveat)
     } else {
         Mean::Passes(quantity, caveat)

@@ -1,13 +1,15 @@
 //! Reads `--threshold` and `--ignore`, and describes the signals of a plan.
 
 use trimtab_load::threshold::Threshold;
-use trimtab_proto::calls::method;
+use trimtab_proto::requests::method;
 use trimtab_proto::v1::signal_threshold::Limit;
 use trimtab_proto::v1::{IgnoreRule, MetricUnit, SignalRule, SignalThreshold};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::rollout::Plan;
 
-use super::{COUNTERS, FAILURES, QUERIES, RESPONSES, SIGNALS, SIZE, SUCCESSES, Signal, Source};
+use super::{
+    COUNTERS, ERROR_RATE, QUERIES, RESPONSE_SIZE, RESPONSES, SIGNALS, SUCCESS_RATE, Signal, Source,
+};
 use crate::settings::Settings;
 
 const OPTIONS_MAX: usize = 32;
@@ -58,7 +60,7 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Checks one `--ignore`, such as `size` or `successes:GET /items/*`.
+/// Checks one `--ignore`, such as `response-size` or `success-rate:GET /items/*`.
 fn check_ignore(entry: &str) -> Result<(), Invalid> {
     let parsed = entry
         .parse::<IgnoreRule>()
@@ -71,17 +73,17 @@ fn check_ignore(entry: &str) -> Result<(), Invalid> {
 
     find("ignore", entry, name, Signal::has_methods)?;
     if !method::is_valid(ignored) {
-        let rule = "must name a method as the verdict does, such as 'successes:GET /items/*'";
+        let rule = "must name a method as the verdict does, such as 'success-rate:GET /items/*'";
         return Err(Invalid::new("ignore", entry, rule));
     }
-    if name == RESPONSES && !is_method_or_trait(ignored) {
+    if name == RESPONSES && !is_method_or_feature(ignored) {
         let rule = "must name a method or a trait, such as 'responses:GET /items' or 'responses:field price'";
         return Err(Invalid::new("ignore", entry, rule));
     }
     Ok(())
 }
 
-fn is_method_or_trait(name: &str) -> bool {
+fn is_method_or_feature(name: &str) -> bool {
     let kind = name.split_once(' ').map(|(kind, _)| kind);
     name.contains('/')
         || matches!(name, method::OTHER | "utf-8")
@@ -151,11 +153,11 @@ impl Signal {
     /// The settings of this signal in a plan. Entries that [`check_options`] refuses have no
     /// effect.
     pub(crate) fn settings(&self, plan: &Plan) -> Settings {
-        // An option for `failures` also applies to `successes`. The calls without a success include
-        // the failed ones, so `successes` would otherwise still object to the failures that the
+        // An option for `error-rate` also applies to `success-rate`. The calls without a success include
+        // the failed ones, so `success-rate` would otherwise still object to the failures that the
         // plan accepts.
         let applies =
-            |name: &str| name == self.name || (name == FAILURES && self.name == SUCCESSES);
+            |name: &str| name == self.name || (name == ERROR_RATE && self.name == SUCCESS_RATE);
         let overrides = plan
             .thresholds
             .iter()
@@ -188,7 +190,7 @@ impl Signal {
         matches!(
             self.source,
             Source::Counts(..) | Source::Responses(_) | Source::Latency
-        ) || self.name == SIZE
+        ) || self.name == RESPONSE_SIZE
     }
 
     /// Overrides the ratio or margin. `None` if the limit is out of range or has the wrong unit.

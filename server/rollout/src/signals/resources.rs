@@ -1,4 +1,4 @@
-//! The sources of `cpu`, `outgoing-calls`, `growth` and `counters`. They read what the instances
+//! The sources of `cpu`, `outbound-requests`, `resource-growth` and `counters`. They read what the instances
 //! count themselves.
 
 use std::collections::BTreeSet;
@@ -62,7 +62,7 @@ type Observations = Result<Vec<Observed>, NoData>;
 
 pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
-    let rates = releases.map(|release| release.window.calls / release.seconds);
+    let rates = releases.map(|release| release.window.requests / release.seconds);
     let load = rates.canary / rates.control;
     if !has_series(releases, Metric::Cpu) {
         return Err(NoData::NoCpuSeries);
@@ -84,30 +84,30 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
     Ok(vec![observe(rule, releases, |release| {
         Tally::new(
             1e3 * release.latest.count(Metric::Cpu),
-            release.latest.calls,
+            release.latest.requests,
         )
     })])
 }
 
 /// A cold cache can cause one more outgoing call for each call, which the margin allows. The
 /// metrics of the instances may have only the calls to a database, so the reported calls count too.
-pub(super) fn outgoing_calls(
+pub(super) fn outgoing_requests(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
 ) -> Observations {
     let sides = &interval.outgoing;
-    let scraped = scraped_outgoing_calls(context, settings);
+    let scraped = scraped_outgoing_requests(context, settings);
     if sides.canary.is_empty() || sides.control.is_empty() {
         return scraped.map_err(|reason| NoData::NoOutgoingReports(Box::new(reason)));
     }
 
     let mut observed = scraped.unwrap_or_default();
-    observed.extend(reported_outgoing_calls(interval, settings.threshold));
+    observed.extend(reported_outgoing_requests(interval, settings.threshold));
     Ok(observed)
 }
 
-fn reported_outgoing_calls(interval: &Interval, threshold: Threshold) -> Vec<Observed> {
+fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<Observed> {
     let outgoing = &interval.outgoing;
     let services: BTreeSet<_> = outgoing
         .canary
@@ -116,19 +116,20 @@ fn reported_outgoing_calls(interval: &Interval, threshold: Threshold) -> Vec<Obs
         .collect();
 
     let observed = services.into_iter().flat_map(|service| {
-        let calls = |side| outgoing[side].get(service).copied().unwrap_or_default();
+        let requests = |side| outgoing[side].get(service).copied().unwrap_or_default();
         let noun = format!("calls to {service}");
-        let for_each_call = |side| {
+        let for_each_request = |side| {
             Tally::new(
-                calls(side).calls as f64,
-                interval.sides[side].load.calls as f64,
+                requests(side).requests as f64,
+                interval.sides[side].load.requests as f64,
             )
         };
-        let failed = |side| Tally::new(calls(side).errors as f64, calls(side).calls as f64);
+        let failed =
+            |side| Tally::new(requests(side).errors as f64, requests(side).requests as f64);
         [
             detail(
-                per_call_rule(&noun, threshold),
-                Sides::from_fn(for_each_call),
+                per_request_rule(&noun, threshold),
+                Sides::from_fn(for_each_request),
             ),
             detail(failed_rule(&noun, threshold), Sides::from_fn(failed)),
         ]
@@ -136,14 +137,14 @@ fn reported_outgoing_calls(interval: &Interval, threshold: Threshold) -> Vec<Obs
     observed.collect()
 }
 
-fn scraped_outgoing_calls(context: &Context<'_>, settings: &Settings) -> Observations {
+fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Observations {
     let releases = releases(context)?;
     let mut observed = Vec::new();
     let peers = Peer::ALL.into_iter();
     for peer in peers.filter(|peer| has_series(releases, Metric::Outgoing(*peer))) {
         let outgoing = Metric::Outgoing(peer);
         let noun = Metric::Outgoing(peer).noun();
-        observed.push(per_call(noun, outgoing, releases, settings.threshold));
+        observed.push(per_request(noun, outgoing, releases, settings.threshold));
 
         let rule = failed_rule(noun, settings.threshold);
         observed.push(observe(rule, releases, |release| {
@@ -192,7 +193,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
     let counters = Selector::parse_all(&context.rollout.plan.counters).unwrap_or_default();
     let observed = counters.iter().enumerate().map(|(index, counter)| {
         let metric = Metric::Named(index);
-        let mut observed = per_call(&counter.series, metric, releases, settings.threshold);
+        let mut observed = per_request(&counter.series, metric, releases, settings.threshold);
         observed.rule.must_not_fall = counter.must_not_fall;
 
         // Many exporters create a series when it first counts, so a missing one counts as 0.
@@ -243,18 +244,18 @@ fn has_series(releases: Sides<&Release>, metric: Metric) -> bool {
         .is_some()
 }
 
-fn per_call(
+fn per_request(
     name: &str,
     metric: Metric,
     releases: Sides<&Release>,
     threshold: Threshold,
 ) -> Observed {
-    observe(per_call_rule(name, threshold), releases, |release| {
-        Tally::new(release.latest.count(metric), release.latest.calls)
+    observe(per_request_rule(name, threshold), releases, |release| {
+        Tally::new(release.latest.count(metric), release.latest.requests)
     })
 }
 
-fn per_call_rule(name: &str, threshold: Threshold) -> Rule {
+fn per_request_rule(name: &str, threshold: Threshold) -> Rule {
     Rule::new(
         name,
         Quantity::PerRequest(name.to_owned()),

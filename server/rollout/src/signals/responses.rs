@@ -13,8 +13,8 @@ use trimtab_load::methods::METHODS_MAX;
 use trimtab_load::samples::{Sampled, Samples};
 use trimtab_load::table::{Row, Sums};
 use trimtab_load::threshold::Threshold;
-use trimtab_proto::calls::Status;
-use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::requests::Status;
+use trimtab_proto::requests::method::OTHER;
 
 use super::count::Count;
 use super::{Comparison, EVIDENCE_THRESHOLD};
@@ -29,7 +29,7 @@ use crate::step::{MINUTE, Phase};
 
 /// The most pairs of a method and a status, and the most traits of each, that are compared.
 const KINDS_MAX: usize = 5 * METHODS_MAX;
-const TRAITS_MAX: usize = 32;
+const FEATURES_MAX: usize = 32;
 
 /// The samples of one release are dropped if so many kinds of them wait for the other release.
 const PENDING_MAX: usize = 256;
@@ -72,11 +72,11 @@ struct Kind {
     never_lost: Count,
     /// The same as `never_lost`, for the fields of a body.
     never_lost_field: Count,
-    traits: BTreeMap<String, Count>,
+    features: BTreeMap<String, Count>,
     /// The recent samples that lack each trait.
     recent: BTreeMap<String, Sides<Tally>>,
     /// The recent part of this method in the control's calls.
-    part_of_calls: Tally,
+    part_of_requests: Tally,
 }
 
 /// What was seen of the canary in this step.
@@ -98,17 +98,17 @@ struct State {
     #[prost(message, required, tag = "1")]
     step: StepTotals,
     #[prost(message, repeated, tag = "2")]
-    traits: Vec<StoredTrait>,
+    features: Vec<StoredFeature>,
     /// The traits that the control has lost. Without them, a new leader would roll back to a broken
     /// control before it has samples. All are stored, because their sum decides. A healthy control
     /// has none.
     #[prost(message, repeated, tag = "3")]
-    lost_by_control: Vec<LostTrait>,
+    lost_by_control: Vec<MissingFeature>,
 }
 
 /// A trait that the control has lost in one kind of response, and that the canary still has.
 #[derive(Clone, PartialEq, Message)]
-struct LostTrait {
+struct MissingFeature {
     #[prost(string, tag = "1")]
     method: String,
     #[prost(uint32, tag = "2")]
@@ -121,11 +121,11 @@ struct LostTrait {
     #[prost(message, required, tag = "5")]
     control: Tally,
     #[prost(message, required, tag = "6")]
-    part_of_calls: Tally,
+    part_of_requests: Tally,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct StoredTrait {
+struct StoredFeature {
     #[prost(string, tag = "1")]
     method: String,
     #[prost(uint32, tag = "2")]
@@ -138,7 +138,7 @@ struct StoredTrait {
 
 /// One trait of one kind of response.
 #[derive(Clone, Copy)]
-struct Trait<'a> {
+struct Feature<'a> {
     method: &'a str,
     status: Status,
     name: &'a str,
@@ -148,7 +148,7 @@ struct Trait<'a> {
 impl Comparison for Responses {
     fn begin_step(&mut self) {
         for kind in self.kinds.values_mut() {
-            for count in kind.traits.values_mut() {
+            for count in kind.features.values_mut() {
                 count.begin_step();
             }
             kind.never_lost.begin_step();
@@ -190,10 +190,10 @@ impl Comparison for Responses {
     }
 
     fn state(&self) -> Vec<u8> {
-        let traits = self.ranked().into_iter().take(STORED_MAX).map(|each| {
+        let features = self.ranked().into_iter().take(STORED_MAX).map(|each| {
             let mut count = each.count.clone();
             count.keep_worst(STORED_MAX);
-            StoredTrait {
+            StoredFeature {
                 method: each.method.to_owned(),
                 status: each.status.number(),
                 name: each.name.to_owned(),
@@ -202,7 +202,7 @@ impl Comparison for Responses {
         });
         let state = State {
             step: self.step.clone(),
-            traits: traits.collect(),
+            features: features.collect(),
             lost_by_control: self.lost_by_control().collect(),
         };
         state.encode_to_vec()
@@ -214,20 +214,20 @@ impl Responses {
         let state = State::decode(state).unwrap_or_default();
 
         let mut kinds = BTreeMap::new();
-        for stored in state.traits {
+        for stored in state.features {
             let key = (stored.method, Status::from_number(stored.status));
             let kind = kinds.entry(key).or_insert_with(Kind::new);
-            kind.traits.insert(stored.name, stored.count);
+            kind.features.insert(stored.name, stored.count);
         }
         for lost in state.lost_by_control {
             let key = (lost.method, Status::from_number(lost.status));
             let kind = kinds.entry(key).or_insert_with(Kind::new);
             // Only a trait with a count is compared again, and so can recover.
-            let count = kind.traits.entry(lost.name.clone());
+            let count = kind.features.entry(lost.name.clone());
             count.or_insert_with(|| kind.never_lost.clone());
             kind.recent
                 .insert(lost.name, Sides::new(lost.canary, lost.control));
-            kind.part_of_calls = lost.part_of_calls;
+            kind.part_of_requests = lost.part_of_requests;
         }
 
         Self {
@@ -248,8 +248,8 @@ impl Responses {
             kind.compare_pending(&self.settings);
 
             let sums: Sums = control.table.of(method).iter().sum();
-            let part = Tally::new(sums.calls as f64, control.load.calls as f64);
-            kind.part_of_calls = kind.part_of_calls * RECENT + part;
+            let part = Tally::new(sums.requests as f64, control.load.requests as f64);
+            kind.part_of_requests = kind.part_of_requests * RECENT + part;
         }
 
         let lacking = count(canary_samples.rows(), |sampled| !sampled.lost.is_empty());
@@ -288,8 +288,8 @@ impl Responses {
     }
 
     /// Records the methods of the canary, and whether each has had a sample.
-    fn add_methods(&mut self, samples: &Samples, calls: &Sample) {
-        let with_successes = calls
+    fn add_methods(&mut self, samples: &Samples, requests: &Sample) {
+        let with_successes = requests
             .table
             .methods()
             .filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success))
@@ -309,7 +309,7 @@ impl Responses {
         let first = self.lost_by_control().next()?;
         let parts = self
             .lost_by_control()
-            .filter_map(|lost| Some(lost.control.mean()? * lost.part_of_calls.mean()?));
+            .filter_map(|lost| Some(lost.control.mean()? * lost.part_of_requests.mean()?));
         Some(ControlLoss {
             part: parts.sum(),
             finding: Control::Lost {
@@ -320,40 +320,40 @@ impl Responses {
     }
 
     /// Returns at most one trait for each kind of response, so that no call counts twice.
-    fn lost_by_control(&self) -> impl Iterator<Item = LostTrait> {
+    fn lost_by_control(&self) -> impl Iterator<Item = MissingFeature> {
         self.kinds.iter().filter_map(|((method, status), kind)| {
             let (name, lacking) = kind.recent.iter().find(|(_, lacking)| {
                 let Sides { canary, control } = lacking.map(Tally::to_rate);
                 control.is_worse(canary, LOST_BY_CONTROL)
             })?;
-            Some(LostTrait {
+            Some(MissingFeature {
                 method: method.clone(),
                 status: status.number(),
                 name: name.clone(),
                 canary: lacking.canary,
                 control: lacking.control,
-                part_of_calls: kind.part_of_calls,
+                part_of_requests: kind.part_of_requests,
             })
         })
     }
 
     /// The traits that any sample has lacked. The one with most evidence is first.
-    fn ranked(&self) -> Vec<Trait<'_>> {
-        let traits = self.kinds.iter().flat_map(|((method, status), kind)| {
-            kind.traits.iter().map(|(name, count)| Trait {
+    fn ranked(&self) -> Vec<Feature<'_>> {
+        let features = self.kinds.iter().flat_map(|((method, status), kind)| {
+            kind.features.iter().map(|(name, count)| Feature {
                 method,
                 status: *status,
                 name,
                 count,
             })
         });
-        let mut ranked: Vec<_> = traits.collect();
+        let mut ranked: Vec<_> = features.collect();
         ranked.sort_by(|a, b| b.count.test.evidence().total_cmp(&a.count.test.evidence()));
         ranked
     }
 
     fn evidence(&self, context: &Context<'_>) -> f64 {
-        let counts = self.kinds.values().flat_map(|kind| kind.traits.values());
+        let counts = self.kinds.values().flat_map(|kind| kind.features.values());
         let strongest = counts
             .map(|count| count.test.evidence())
             .fold(0.0, f64::max);
@@ -385,9 +385,9 @@ impl Kind {
             pending: Sides::default(),
             never_lost_field: never_lost.clone(),
             never_lost,
-            traits: BTreeMap::new(),
+            features: BTreeMap::new(),
             recent: BTreeMap::new(),
-            part_of_calls: Tally::default(),
+            part_of_requests: Tally::default(),
         }
     }
 
@@ -405,18 +405,18 @@ impl Kind {
         let rows = samples.canary.rows().chain(samples.control.rows());
         let lost: BTreeSet<_> = rows.flat_map(|(sampled, _)| &sampled.lost).collect();
         for name in lost {
-            if self.traits.len() < TRAITS_MAX && !self.traits.contains_key(name) {
+            if self.features.len() < FEATURES_MAX && !self.features.contains_key(name) {
                 let earlier = if is_field(name) {
                     &self.never_lost_field
                 } else {
                     &self.never_lost
                 };
-                self.traits.insert(name.clone(), earlier.clone());
+                self.features.insert(name.clone(), earlier.clone());
             }
         }
 
         // A body that was not read says nothing about its fields, so it is no sample of a field.
-        let add = |trait_count: &mut Count, is_field: bool, name: Option<&String>| {
+        let add = |feature_count: &mut Count, is_field: bool, name: Option<&String>| {
             let lacking = samples.as_ref().map(|side| {
                 let rows = side
                     .rows()
@@ -428,11 +428,11 @@ impl Kind {
 
             let totals = lacking.as_ref().map(|side| side.all);
             if totals.map(Tally::mean).both().is_some() {
-                trait_count.add(
+                feature_count.add(
                     settings.threshold,
                     lacking.canary,
                     totals.control,
-                    totals.map(|side| side.calls),
+                    totals.map(|side| side.requests),
                 );
             }
             totals
@@ -440,8 +440,8 @@ impl Kind {
 
         add(&mut self.never_lost, false, None);
         add(&mut self.never_lost_field, true, None);
-        for (name, trait_count) in &mut self.traits {
-            let totals = add(trait_count, is_field(name), Some(name));
+        for (name, feature_count) in &mut self.features {
+            let totals = add(feature_count, is_field(name), Some(name));
             let recent = self.recent.entry(name.clone()).or_default();
             *recent = Sides::from_fn(|side| recent[side] * RECENT + totals[side]);
         }
@@ -449,7 +449,7 @@ impl Kind {
 }
 
 impl StepTotals {
-    fn add(&mut self, samples: &Samples, calls: &Sample) {
+    fn add(&mut self, samples: &Samples, requests: &Sample) {
         let mut by_method = BTreeMap::<&str, Tally>::new();
         for (sampled, responses) in samples.rows() {
             self.samples += responses;
@@ -461,8 +461,8 @@ impl StepTotals {
         // A frequent method has no more samples than a rare one. So the samples of each method are
         // scaled to its calls, or rare methods would weigh too much in the estimate.
         for (method, lacking) in by_method {
-            let sums: Sums = calls.table.of(method).iter().sum();
-            self.wrong += lacking.scaled_to(sums.calls as f64);
+            let sums: Sums = requests.table.of(method).iter().sum();
+            self.wrong += lacking.scaled_to(sums.requests as f64);
         }
     }
 }

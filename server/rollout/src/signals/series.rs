@@ -57,7 +57,7 @@ pub(super) struct Rule {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Scope {
-    AllCalls,
+    AllRequests,
     /// A value that few calls decide, such as a percentile.
     Detail,
     /// A detail whose name is that of a method.
@@ -130,7 +130,7 @@ impl Rule {
             unit,
             threshold,
             must_not_fall: false,
-            scope: Scope::AllCalls,
+            scope: Scope::AllRequests,
             ages: u32::MAX,
             allowance: 0.0,
             caveat: None,
@@ -146,9 +146,9 @@ impl Rule {
         let values = measured.values(0..self.ages)?;
         let threshold = self.threshold_of(values);
         let has_enough = measured.count() >= OBSERVATIONS_MIN;
-        let is_beyond = self.is_beyond(values);
+        let exceeds_threshold = self.exceeds_threshold(values);
 
-        let (mut classification, mut remark) = if is_beyond {
+        let (mut classification, mut remark) = if exceeds_threshold {
             self.classify_excess(context, measured, values)
         } else {
             (Classification::Passes, None)
@@ -158,14 +158,14 @@ impl Rule {
             // A missing series counts as 0. So if the caveat says that the mean cannot be judged,
             // two zeros are no proof that it passes.
             let has_no_data = values == Sides::default() && *highest == Classification::NotJudged;
-            if is_beyond && classification >= *highest || has_no_data {
+            if exceeds_threshold && classification >= *highest || has_no_data {
                 classification = *highest;
                 remark = Some(reason.clone());
             }
         }
 
         let metric = Metric {
-            is_beyond,
+            exceeds_threshold,
             ..metric(&self.name, self.unit, values.map(Some), Some(threshold))
         };
         Some(Compared {
@@ -195,7 +195,7 @@ impl Rule {
             inconclusive,
             worse,
         } = match self.scope {
-            Scope::AllCalls => CHANCES,
+            Scope::AllRequests => CHANCES,
             Scope::Detail | Scope::Method => CHANCES_OF_DETAIL,
         };
 
@@ -211,7 +211,7 @@ impl Rule {
         (classification, None)
     }
 
-    pub(super) fn is_beyond(&self, values: Sides<f64>) -> bool {
+    pub(super) fn exceeds_threshold(&self, values: Sides<f64>) -> bool {
         let compared = Sides::new(values.canary, self.threshold_of(values));
         let Sides { canary, control } = self.higher_is_worse(compared);
         canary > control
@@ -241,7 +241,7 @@ impl Rule {
             .values(0..TREND)
             .zip(measured.values(TREND..2 * TREND));
         minutes.is_some_and(|(last, before)| {
-            self.is_beyond(last)
+            self.exceeds_threshold(last)
                 && warm_up::has_ended(
                     &context.clock,
                     self.higher_is_worse(last),
@@ -259,8 +259,8 @@ impl Series {
         for side in Side::BOTH {
             self.pending[side].merge(&interval[side], 1.0);
         }
-        let calls = self.pending.as_ref().map(|side| side.all.calls);
-        if calls.canary.min(calls.control) == 0.0 {
+        let requests = self.pending.as_ref().map(|side| side.all.requests);
+        if requests.canary.min(requests.control) == 0.0 {
             return None;
         }
 
@@ -284,7 +284,7 @@ impl Series {
     }
 
     pub(super) fn push(&mut self, now: u32, observation: Observation) {
-        if observation.all.canary.calls > 0.0 {
+        if observation.all.canary.requests > 0.0 {
             self.window.push_back((now, observation));
         }
 
@@ -302,7 +302,7 @@ impl Series {
     /// without the set of sticky users that speaks most against the canary.
     pub(super) fn compare(&self, context: &Context<'_>, rule: &Rule) -> Option<Compared> {
         let compared = rule.compare(context, &self.view(context, None))?;
-        if !compared.metric.is_beyond {
+        if !compared.metric.exceeds_threshold {
             return Some(compared);
         }
 
@@ -312,7 +312,7 @@ impl Series {
         };
 
         let mut rest = rule.compare(context, &best_view)?;
-        if !rest.metric.is_beyond {
+        if !rest.metric.exceeds_threshold {
             rest.remark = Some(Caveat::Without(part));
         }
         Some(rest)
@@ -354,7 +354,7 @@ impl Series {
 /// Gives both releases the same weight. It is half the harmonic mean of their calls, as in the
 /// estimator of Mantel and Haenszel (1959).
 fn matched(tallies: Sides<Tally>) -> Sides<Tally> {
-    let Sides { canary, control } = tallies.map(|tally| tally.calls);
+    let Sides { canary, control } = tallies.map(|tally| tally.requests);
     let weight = canary * control / (canary + control).max(f64::MIN_POSITIVE);
     tallies.map(|tally| tally.scaled_to(weight))
 }

@@ -1,12 +1,12 @@
-//! The sources of `open-calls` and `size`. They find responses that never end, and empty pages with
+//! The sources of `in-flight` and `response-size`. They find responses that never end, and empty pages with
 //! the status 200.
 
 use std::collections::BTreeSet;
 
 use trimtab_load::table::Row;
 use trimtab_load::threshold::Threshold;
-use trimtab_proto::calls::Status;
-use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::requests::Status;
+use trimtab_proto::requests::method::OTHER;
 use trimtab_proto::v1::MetricUnit;
 
 use super::LATENCY;
@@ -22,7 +22,7 @@ use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::interval_seconds;
 
 /// The calls in flight. Those of the control are scaled to the calls of the canary.
-pub(super) fn open_calls(
+pub(super) fn in_flight(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
@@ -30,7 +30,7 @@ pub(super) fn open_calls(
     if context.origin == Origin::Instances {
         return Err(NoData::NoInFlightReports);
     }
-    if interval.calls() == 0 {
+    if interval.requests() == 0 {
         return Ok(Vec::new());
     }
 
@@ -43,8 +43,8 @@ pub(super) fn open_calls(
     // The control's open calls are scaled by the ratio of the shares. A sticky user can give the
     // canary more calls than its share, so the ratio of the actual calls is used if it is higher.
     let share = context.step.part();
-    let calls = context.calls.map(|calls| calls as f64);
-    let scale = (share / (1.0 - share)).max(calls.canary / calls.control.max(1.0));
+    let requests = context.requests.map(|requests| requests as f64);
+    let scale = (share / (1.0 - share)).max(requests.canary / requests.control.max(1.0));
     // Callers sample their open calls, so a count of 0 may have missed one.
     open.control = (open.control + 1.0) * scale + context.old_streams;
 
@@ -71,7 +71,7 @@ pub(super) fn size(
 ) -> Result<Vec<Observed>, NoData> {
     let Sides { canary, control } = interval.sides.as_ref().map(|sample| &sample.table);
     if context.origin != Origin::Callers
-        || interval.sides.control.load.calls > 0 && control.calls() == 0
+        || interval.sides.control.load.requests > 0 && control.requests() == 0
     {
         return Err(NoData::NoSizeReports);
     }
@@ -111,7 +111,7 @@ pub(super) fn size(
 fn response_bytes(rows: &[Row]) -> Breakdown {
     let mut bytes = Breakdown::default();
     for row in rows.iter().filter(|row| row.status == Status::OK) {
-        let tally = Tally::new(row.sums.bytes as f64, row.sums.calls as f64);
+        let tally = Tally::new(row.sums.bytes as f64, row.sums.requests as f64);
         bytes.count(row.set, tally);
     }
     bytes

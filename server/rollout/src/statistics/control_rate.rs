@@ -8,7 +8,7 @@ use crate::step::{DECAY, MINUTE};
 
 /// Old calls decay only while the rate is based on more than this many calls. So the rate of a
 /// quiet service does not rest on its last few calls.
-const CALLS_MIN: f64 = 1_000.0;
+const REQUESTS_MIN: f64 = 1_000.0;
 
 /// An interval may exceed the rate of an outage by this many faults and keep its full weight.
 const CHANCE_FAULTS: f64 = 3.0;
@@ -36,10 +36,10 @@ impl ControlRate {
     /// Adds an interval, and returns its weight. The weight is below 1 in an outage, which must not
     /// become the usual rate.
     pub(super) fn add(&mut self, interval: Tally) -> f64 {
-        let faults_max = interval.calls * outage_rate(self.recent) + CHANCE_FAULTS;
+        let faults_max = interval.requests * outage_rate(self.recent) + CHANCE_FAULTS;
         let weight = (faults_max / interval.total).min(1.0);
 
-        let decay = if self.recent.calls > CALLS_MIN {
+        let decay = if self.recent.requests > REQUESTS_MIN {
             DECAY
         } else {
             1.0
@@ -56,8 +56,8 @@ impl ControlRate {
 
         let rate = self.baseline().unwrap_or(0.0);
         let limit = outage_rate(recovered);
-        let has_ended =
-            intervals >= MINUTE && clearly_exceeds(rate * recovered.calls, limit * recovered.calls);
+        let has_ended = intervals >= MINUTE
+            && clearly_exceeds(rate * recovered.requests, limit * recovered.requests);
         if has_ended {
             self.recent = recovered;
         } else if rate > limit {
@@ -70,7 +70,7 @@ impl ControlRate {
     /// the control has more faults in the interval than chance explains (about two standard
     /// deviations). Such an outage also hits the canary, so the interval's own rate is used then.
     pub(super) fn during(&self, interval: Tally) -> Option<f64> {
-        let expected = self.baseline()? * interval.calls;
+        let expected = self.baseline()? * interval.requests;
         if interval.total > expected + 2.0 * (expected + 1.0).sqrt() {
             interval.mean()
         } else {

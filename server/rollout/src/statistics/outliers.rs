@@ -49,7 +49,7 @@ impl Outliers {
                 None => continue,
             };
 
-            if own.calls > 0.0 {
+            if own.requests > 0.0 {
                 let others = faults.all - own;
                 window.push(Compared { own, others });
             }
@@ -68,7 +68,7 @@ impl Outliers {
             let threshold = FAULTS_ALARM.above(others.mean().unwrap_or(0.0));
             let intervals_alone = window
                 .last(SETTLING)
-                .filter(|each| each.others.calls == 0.0);
+                .filter(|each| each.others.requests == 0.0);
             let is_alone = intervals_alone.count() == SETTLING as usize;
             (own.total >= FAULTS_MIN && own.mean()? > threshold && !is_alone).then_some(id)
         })
@@ -80,9 +80,9 @@ impl Outliers {
             // Both tallies of an interval are scaled to the same number of calls, so that the
             // interval has the same weight for the instance and for the others.
             let matched = self.0.get(id)?.iter().map(|Compared { own, others }| {
-                let calls = own.calls.min(others.calls);
-                let own = own.scaled_to(calls);
-                let others = others.scaled_to(calls);
+                let requests = own.requests.min(others.requests);
+                let own = own.scaled_to(requests);
+                let others = others.scaled_to(requests);
                 Compared { own, others }
             });
             let compared = sum(matched);
@@ -107,7 +107,7 @@ impl Outliers {
     fn others_have_traffic(&self, id: &InstanceId) -> bool {
         self.0.get(id).is_some_and(|window| {
             let Compared { own, others } = sum(window.last(MINUTE / 4).copied());
-            others.calls >= OTHERS_TRAFFIC_MIN * own.calls
+            others.requests >= OTHERS_TRAFFIC_MIN * own.requests
         })
     }
 }

@@ -96,7 +96,7 @@ impl SequentialTest {
 
     /// Adds an interval. Returns `None` until the control has had a call.
     ///
-    /// `calls` are all calls to each release, also those of other methods. They give each release's
+    /// `requests` are all calls to each release, also those of other methods. They give each release's
     /// expected part of the faults, even if only one release had a call of a rare method. If they
     /// are 0, the interval is no evidence.
     pub(crate) fn add(
@@ -104,15 +104,15 @@ impl SequentialTest {
         threshold: Threshold,
         canary: &Breakdown,
         control: Tally,
-        calls: Sides<f64>,
+        requests: Sides<f64>,
     ) -> Option<Tolerance> {
         let weight = self.control.add(control);
         self.control.forget_outage(control);
         let control_rate = self.control.during(control)?;
         let rate = threshold.above(control_rate);
 
-        if canary.all.calls + control.total > 0.0 && calls.canary > 0.0 {
-            self.bet(threshold.ratio, rate, canary, control, calls);
+        if canary.all.requests + control.total > 0.0 && requests.canary > 0.0 {
+            self.bet(threshold.ratio, rate, canary, control, requests);
         }
 
         Some(Tolerance {
@@ -132,7 +132,7 @@ impl SequentialTest {
         tolerated_rate: f64,
         canary: &Breakdown,
         control: Tally,
-        calls: Sides<f64>,
+        requests: Sides<f64>,
     ) {
         // A part gets a test with its first fault. That test starts with the wealth of the whole
         // canary, because the part has contributed no fault to that wealth.
@@ -142,20 +142,20 @@ impl SequentialTest {
         }
 
         let bet = |wealth: &mut Wealth, rest: Tally| {
-            let remaining_calls = calls.canary - (canary.all.calls - rest.calls);
+            let remaining_requests = requests.canary - (canary.all.requests - rest.requests);
             let sides = Sides::new(
-                Tally::new(rest.total, remaining_calls),
-                Tally::new(control.total, calls.control),
+                Tally::new(rest.total, remaining_requests),
+                Tally::new(control.total, requests.control),
             );
-            wealth.bet(tolerated_rate * rest.calls, ratio, sides);
+            wealth.bet(tolerated_rate * rest.requests, ratio, sides);
         };
 
         bet(&mut self.whole, canary.all);
         for (part, wealth) in &mut self.without {
             let rest = canary.without(*part);
-            if rest.calls > 0.0 {
+            if rest.requests > 0.0 {
                 wealth.idle = 0;
-            } else if canary.all.calls > 0.0 {
+            } else if canary.all.requests > 0.0 {
                 // The part had all calls of the canary, so nothing is left to bet on.
                 wealth.idle = wealth.idle.saturating_add(1);
                 continue;
@@ -193,7 +193,7 @@ impl Wealth {
         let by_count = BETS.map(|bet| (1.0 + bet * canary.total) / (1.0 + bet * tolerated));
         // The likelihood of each alternative against `ratio`, given the faults of both releases.
         let conditional = ALTERNATIVES.map(|times| {
-            let expected = |ratio| ratio * canary.calls + control.calls;
+            let expected = |ratio| ratio * canary.requests + control.requests;
             let scale = expected(ratio) / expected(times * ratio);
             (canary.total * times.ln() + (canary.total + control.total) * scale.ln()).exp()
         });

@@ -6,14 +6,14 @@ use std::ops::{Add, AddAssign, Mul, Sub};
 
 use prost::Message;
 use trimtab_load::rate::Rate;
-use trimtab_proto::calls::BUCKET_SETS;
+use trimtab_proto::requests::BUCKET_SETS;
 use trimtab_registry::name::InstanceId;
 
 /// Instances can come and go, so the number of parts that are kept is bounded.
 pub(crate) const PARTS_MAX: usize = 128;
 
 /// A difference of calls below this is only a rounding error, and counts as no calls.
-const CALLS_EPSILON: f64 = 1e-6;
+const REQUESTS_EPSILON: f64 = 1e-6;
 
 /// A total, such as faults or milliseconds, and the calls that it is from.
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -21,7 +21,7 @@ pub struct Tally {
     #[prost(double, tag = "1")]
     pub total: f64,
     #[prost(double, tag = "2")]
-    pub calls: f64,
+    pub requests: f64,
 }
 
 /// Names one instance, or one set of sticky users. A set has its own number, and an instance has a
@@ -51,30 +51,30 @@ pub(crate) fn is_set_of_users(part: Part) -> bool {
 // === impl Tally ===
 
 impl Tally {
-    pub(crate) fn new(total: f64, calls: f64) -> Tally {
-        Tally { total, calls }
+    pub(crate) fn new(total: f64, requests: f64) -> Tally {
+        Tally { total, requests }
     }
 
     /// The total divided by the calls. `None` without calls.
     pub(crate) fn mean(self) -> Option<f64> {
-        (self.calls > 0.0).then(|| self.total / self.calls)
+        (self.requests > 0.0).then(|| self.total / self.requests)
     }
 
     /// The same mean over another number of calls.
-    pub(crate) fn scaled_to(self, calls: f64) -> Tally {
-        Tally::new(self.mean().unwrap_or(0.0) * calls, calls)
+    pub(crate) fn scaled_to(self, requests: f64) -> Tally {
+        Tally::new(self.mean().unwrap_or(0.0) * requests, requests)
     }
 
     /// An upper confidence bound of a rate of faults, at about 95%. Without a fault, it is the rule
     /// of three (Hanley and Lippman-Hand, 1983).
     pub(crate) fn upper_bound(self) -> f64 {
-        (self.total + 3.0 + 2.0 * self.total.sqrt()) / self.calls
+        (self.total + 3.0 + 2.0 * self.total.sqrt()) / self.requests
     }
 
     /// Rounds a tally of faults.
     pub(crate) fn to_rate(self) -> Rate {
         Rate {
-            calls: self.calls.round() as u64,
+            requests: self.requests.round() as u64,
             faults: self.total.round() as u64,
         }
     }
@@ -82,7 +82,7 @@ impl Tally {
 
 impl From<Rate> for Tally {
     fn from(rate: Rate) -> Tally {
-        Tally::new(rate.faults as f64, rate.calls as f64)
+        Tally::new(rate.faults as f64, rate.requests as f64)
     }
 }
 
@@ -90,7 +90,7 @@ impl Add for Tally {
     type Output = Tally;
 
     fn add(self, other: Tally) -> Tally {
-        Tally::new(self.total + other.total, self.calls + other.calls)
+        Tally::new(self.total + other.total, self.requests + other.requests)
     }
 }
 
@@ -109,9 +109,9 @@ impl Sub for Tally {
     type Output = Tally;
 
     fn sub(self, other: Tally) -> Tally {
-        let calls = self.calls - other.calls;
-        if calls >= CALLS_EPSILON {
-            Tally::new((self.total - other.total).max(0.0), calls)
+        let requests = self.requests - other.requests;
+        if requests >= REQUESTS_EPSILON {
+            Tally::new((self.total - other.total).max(0.0), requests)
         } else {
             Tally::default()
         }
@@ -122,7 +122,7 @@ impl Mul<f64> for Tally {
     type Output = Tally;
 
     fn mul(self, factor: f64) -> Tally {
-        Tally::new(self.total * factor, self.calls * factor)
+        Tally::new(self.total * factor, self.requests * factor)
     }
 }
 

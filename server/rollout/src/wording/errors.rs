@@ -1,7 +1,7 @@
 //! Messages about failed and unsuccessful requests.
 
 use trimtab_load::rate::Fault;
-use trimtab_proto::calls::{Status, method};
+use trimtab_proto::requests::{Status, method};
 use trimtab_registry::plural::counted;
 
 use super::{Wording, percent, without};
@@ -153,6 +153,6 @@ fn format_rates(rates: &Rates) -> [String; 4] {
     ]
 }
 
-fn fraction(Tally { total, calls }: Tally) -> String {
-    format!("{total:.0} of {calls:.0}")
+fn fraction(Tally { total, requests }: Tally) -> String {
+    format!("{total:.0} of {requests:.0}")
 }

@@ -1,6 +1,6 @@
 //! Messages about sampled responses. They only name a response feature if it was lost.
 
-use trimtab_proto::calls::{Status, method};
+use trimtab_proto::requests::{Status, method};
 use trimtab_registry::plural::counted;
 
 use super::{Wording, first_of};

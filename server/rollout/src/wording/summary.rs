@@ -1,13 +1,13 @@
 //! The message with which a rollout ships, or a bake passes.
 
-use trimtab_proto::v1::SignalAnswer;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::plural::counted;
 use trimtab_registry::rollout::{IfNoData, Rollout};
 
 use crate::analysis::Analysis;
 use crate::checkpoint::unjudged_service;
 use crate::signals::options::signals_of;
-use crate::signals::{FAILURES, RESPONSES, Signal};
+use crate::signals::{ERROR_RATE, RESPONSES, Signal};
 
 /// Says which signals all services have passed in the bake, and then what is not known.
 pub(crate) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
@@ -21,18 +21,18 @@ pub(crate) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
 
     let has_passed = |signal: &&Signal| {
         let mut results = bakes.iter().flat_map(|bake| &bake.signals);
-        results.all(|result| result.name != signal.name || result.answer() == SignalAnswer::Passes)
+        results.all(|result| result.name != signal.name || result.verdict() == SignalVerdict::Pass)
     };
     let (passed, others): (Vec<_>, Vec<_>) = signals_of(&rollout.plan).partition(has_passed);
     let (ignored, mut unknown): (Vec<_>, Vec<_>) = others
         .into_iter()
         .partition(|signal| signal.settings(&rollout.plan).is_ignored);
 
-    let has_judged_calls = passed
+    let has_judged_requests = passed
         .iter()
         .chain(&ignored)
-        .any(|signal| signal.name == FAILURES);
-    let first = if has_judged_calls {
+        .any(|signal| signal.name == ERROR_RATE);
+    let first = if has_judged_requests {
         format!("it has passed in {}", list(&passed))
     } else {
         format!(
@@ -56,8 +56,8 @@ pub(crate) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
         .iter()
         .flat_map(|bake| &bake.signals)
         .filter(|result| {
-            result.name == FAILURES
-                && result.answer() == SignalAnswer::Passes
+            result.name == ERROR_RATE
+                && result.verdict() == SignalVerdict::Pass
                 && !result.message.is_empty()
         });
     sentences.extend(failures.map(|result| format!("In the bake, {}", result.message)));
@@ -72,7 +72,7 @@ pub(crate) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
     let compared: Vec<_> = bakes
         .iter()
         .flat_map(|bake| &bake.signals)
-        .filter(|result| result.name == RESPONSES && result.answer() == SignalAnswer::Passes)
+        .filter(|result| result.name == RESPONSES && result.verdict() == SignalVerdict::Pass)
         .collect();
     sentences.extend(
         compared
@@ -94,7 +94,7 @@ pub(crate) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
     unknown.retain(|signal| {
         let mut results = bakes.iter().flat_map(|bake| &bake.signals);
         results
-            .any(|result| result.name == signal.name && result.answer() == SignalAnswer::NotJudged)
+            .any(|result| result.name == signal.name && result.verdict() == SignalVerdict::Skipped)
     });
     unknown.retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
 
@@ -117,20 +117,20 @@ pub(crate) fn describe_shipped(rollout: &Rollout, services: &[Analysis]) -> Stri
 /// The message of a bake that has compared only the whole service with its baseline.
 pub(crate) fn describe_whole_service(services: &[Analysis]) -> String {
     let sentences = services.iter().map(|Analysis { verdict, .. }| {
-        match (unjudged_service(verdict), verdict.canary_calls) {
+        match (unjudged_service(verdict), verdict.canary_requests) {
             (Some(reason), _) => format!("its calls were NOT judged: {reason}"),
             (None, 0) => "its calls were NOT judged, because none was reported".to_owned(),
-            (None, calls) => format!(
+            (None, requests) => format!(
                 "the service is within the thresholds of its baseline, after {} to this \
                  release. Only a bake at 50% or less compares the releases on every signal",
-                counted(calls, "call")
+                counted(requests, "call")
             ),
         }
     });
     sentences.collect::<Vec<_>>().join(". ")
 }
 
-/// Such as "failures, latency and size".
+/// Such as "error-rate, latency and response-size".
 fn list(signals: &[&Signal]) -> String {
     let names: Vec<_> = signals.iter().map(|signal| signal.name).collect();
     match names.split_last() {

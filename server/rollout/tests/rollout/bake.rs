@@ -184,7 +184,7 @@ fn step_back_that_went_badly_is_not_repeated_by_the_next_bake() {
     world.log.steer(Action::Promote);
 
     world.log.start(bake_for(1_800));
-    assert!(stored_checkpoint(&world.log.rollout()).is_way_back_broken);
+    assert!(stored_checkpoint(&world.log.rollout()).is_rollback_unsafe);
     assert_eq!(world.answer(), "held at 10000");
     assert!(!notifications(&world).contains(&NotificationKind::SteppedBack));
 }
@@ -239,7 +239,7 @@ fn outage_is_detected_without_a_baseline() {
 fn low_traffic_is_reported_before_the_switch() {
     let mut world = with_canary(25, HEALTHY);
     restart_registry(&mut world);
-    world.calls_per_second = 0.4;
+    world.requests_per_second = 0.4;
     world.record(600);
     world.log.start(bake_for(600));
 

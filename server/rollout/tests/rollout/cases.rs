@@ -11,7 +11,7 @@ pub(crate) mod shared;
 use std::f64::consts::TAU;
 
 use rand::{Rng, RngExt as _};
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_registry::rollout::Plan;
 
 use crate::findings::Expected;
@@ -32,7 +32,7 @@ pub(crate) struct Case {
     pub(crate) change: fn(&mut Call),
     /// The bucket of a sticky call, by [`Call::draw`] and another random number.
     pub(crate) bucket: fn(f64, f64) -> Option<u16>,
-    pub(crate) calls_per_second: fn(Moment) -> f64,
+    pub(crate) requests_per_second: fn(Moment) -> f64,
     pub(crate) instances: usize,
     pub(crate) seconds_before: u64,
     pub(crate) plan: fn(&mut Plan),
@@ -60,7 +60,7 @@ pub(crate) struct Call {
     /// Its instance within the release, the calls that this instance has had before, and its calls
     /// in each second.
     pub(crate) instance: usize,
-    pub(crate) earlier_calls: u64,
+    pub(crate) earlier_requests: u64,
     pub(crate) load: f64,
     /// The path is `/m0` for 0.
     pub(crate) method: u32,
@@ -86,7 +86,7 @@ pub(crate) const fn case(
         also: |_| true,
         change,
         bucket: |_, _| None,
-        calls_per_second: |_| 20.0,
+        requests_per_second: |_| 20.0,
         instances: 3,
         seconds_before: 600,
         plan: |_| {},

@@ -1,7 +1,7 @@
 //! The answer of a rollout for each kind of release, and the options that change it.
 
 use trimtab_load::rate::Fault;
-use trimtab_proto::v1::SignalAnswer;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::command::Adjustment;
 use trimtab_registry::rollout::{Action, Cause, IfHeld, IfNoData, Plan};
 use trimtab_rollout::finding::{Errors, Finding, Mean, NoData, Quantity};
@@ -23,13 +23,13 @@ fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "done at 9000");
-    world.assert_says("it has passed in failures, successes, restarts, latency, open-calls, size, calls and service. The content of responses was not looked at. To compare CPU");
-    assert_eq!(world.signal("calls").metrics[0].canary, Some(30_000.0));
+    world.assert_says("it has passed in error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. The content of responses was not looked at. To compare CPU");
+    assert_eq!(world.signal("traffic").metrics[0].canary, Some(30_000.0));
 }
 
 #[test]
 fn failing_release_is_rolled_back_early() {
-    for (calls_per_second, fails, seconds_max) in [
+    for (requests_per_second, fails, seconds_max) in [
         // The first 30 failures are tolerated as a cold start.
         (100.0, 1.0, 60),
         (100.0, 0.02, 240),
@@ -38,13 +38,13 @@ fn failing_release_is_rolled_back_early() {
         (0.7, 1.0, 1_000),
     ] {
         let mut world = World {
-            calls_per_second,
+            requests_per_second,
             ..with(failing(fails), Plan::default())
         };
         let answer = world.answer();
         assert!(answer.starts_with("rolled back"), "{fails}: {answer}");
         assert!(world.seconds <= seconds_max, "{fails}: {}", world.seconds);
-        assert_eq!(world.signal("failures").answer(), SignalAnswer::Worse);
+        assert_eq!(world.signal("error-rate").verdict(), SignalVerdict::Fail);
     }
 }
 
@@ -108,19 +108,19 @@ fn client_errors_count_only_beyond_those_of_the_control() {
     };
     let answer = |canary, ignores: bool| {
         let plan = Plan {
-            ignore: Vec::from_iter(ignores.then(|| "successes".into())),
+            ignore: Vec::from_iter(ignores.then(|| "success-rate".into())),
             ..Plan::default()
         };
         let mut world = World {
             control: not_found(0.1),
             ..with(not_found(canary), plan)
         };
-        (world.answer(), world.signal("successes").answer())
+        (world.answer(), world.signal("success-rate").verdict())
     };
     assert_eq!(answer(0.1, false).0, "done at 9000");
     assert_eq!(
         answer(1.0, false),
-        ("rolled back at 100".into(), SignalAnswer::Worse)
+        ("rolled back at 100".into(), SignalVerdict::Fail)
     );
     assert_eq!(answer(1.0, true).0, "done at 9000");
 }
@@ -142,7 +142,7 @@ fn slower_release_is_rolled_back_unless_it_gets_fast_in_time() {
 #[test]
 fn slow_release_is_found_without_reported_latencies() {
     let mut world = World {
-        calls_per_second: 40.0,
+        requests_per_second: 40.0,
         reports_latencies: false,
         ..with(taking(800.0), Plan::default())
     };
@@ -156,7 +156,7 @@ fn slow_release_is_found_without_reported_latencies() {
 #[test]
 fn if_held_rollback_ends_a_rollout_that_would_be_held() {
     let mut world = World {
-        calls_per_second: 0.0,
+        requests_per_second: 0.0,
         ..World::new(Plan {
             if_held: IfHeld::RollBack,
             ..Plan::default()
@@ -183,14 +183,14 @@ fn ignored_signal_keeps_its_metrics_and_is_named() {
 #[test]
 fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
     let idle = |plan| World {
-        calls_per_second: 0.0,
+        requests_per_second: 0.0,
         ..World::new(plan)
     };
     let mut world = idle(Plan::default());
     assert_eq!(world.answer(), "held at 100");
     assert_eq!(world.seconds, 306);
     world.assert_has(finding!(Finding::NoData(NoData::NoTraffic)));
-    world.calls_per_second = 100.0;
+    world.requests_per_second = 100.0;
     world.run_to_next_stage();
     assert_eq!(world.answer(), "done at 9000");
 
@@ -205,7 +205,7 @@ fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
 #[test]
 fn quiet_release_ships_and_its_verdict_says_how_little_is_known() {
     let mut world = World {
-        calls_per_second: 0.5,
+        requests_per_second: 0.5,
         ..World::new(Plan::default())
     };
     assert_eq!(world.answer(), "done at 9000");

@@ -90,20 +90,20 @@ fn worse_canary_is_rolled_back_while_a_dependency_fails() {
 
 /// Runs a rollout whose control calls "db" once for each call. The canary makes `factor` such
 /// calls, and `fails` says whether they fail. It hides that from its own callers.
-fn with_outgoing_calls(factor: u64, fails: bool, is_verified: bool) -> World {
+fn with_outgoing_requests(factor: u64, fails: bool, is_verified: bool) -> World {
     let mut world = World::new(Plan::default());
     world.are_callers_verified = is_verified;
     for _ in 0..3_600 {
         if !world.log.rollout().is_live() {
             break;
         }
-        let calls = u64::from(world.log.rollout().share()) / 100;
-        world.report("s/v1", "db", 100 - calls, 0);
+        let requests = u64::from(world.log.rollout().share()) / 100;
+        world.report("s/v1", "db", 100 - requests, 0);
         world.report(
             "s/v2",
             "db",
-            factor * calls,
-            u64::from(fails) * factor * calls,
+            factor * requests,
+            u64::from(fails) * factor * requests,
         );
         world.run(1);
     }
@@ -116,18 +116,18 @@ fn reported_calls_of_a_release_feed_the_signal_of_outgoing_calls() {
         (10, false, Quantity::PerRequest("calls to db".into())),
         (1, true, Quantity::ErrorRate("calls to db".into())),
     ] {
-        let world = with_outgoing_calls(factor, fails, true);
+        let world = with_outgoing_requests(factor, fails, true);
         assert_eq!(world.log.rollout().state, State::RolledBack, "{expected:?}");
         world.assert_has(finding!(Finding::Mean(Mean::Beyond(quantity, _))
             if *quantity == expected));
     }
-    with_outgoing_calls(1, false, true).assert_says("outgoing-calls");
+    with_outgoing_requests(1, false, true).assert_says("outbound-requests");
 }
 
 #[test]
 fn caller_that_has_not_proven_its_service_cannot_stop_a_release() {
     assert_eq!(
-        with_outgoing_calls(10, true, false).log.rollout().state,
-        State::Done
+        with_outgoing_requests(10, true, false).log.rollout().state,
+        State::Completed
     );
 }

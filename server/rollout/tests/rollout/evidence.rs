@@ -1,6 +1,6 @@
 //! What counts as evidence for a release, and against it.
 
-use trimtab_proto::v1::SignalAnswer;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::command::Adjustment;
 use trimtab_rollout::finding::{Errors, Finding};
 
@@ -17,10 +17,10 @@ fn with(canary: Release) -> World {
 #[test]
 fn release_that_fails_and_is_then_not_reported_does_not_ship() {
     let silences: [fn(&mut World); 3] = [
-        |world| world.calls_per_second = 0.0,
+        |world| world.requests_per_second = 0.0,
         |world| world.replicas[1].is_silent = true,
         // Another caller has few calls, and these succeed.
-        |world| (world.calls_per_second, world.canary) = (1.0, HEALTHY),
+        |world| (world.requests_per_second, world.canary) = (1.0, HEALTHY),
     ];
     for (silence, fails_for) in silences
         .into_iter()
@@ -35,8 +35,11 @@ fn release_that_fails_and_is_then_not_reported_does_not_ship() {
         // After failures above the bake, it first steps back to the bake.
         let share = if fails_for > 0 { 5_000 } else { 9_000 };
         assert_eq!(world.answer(), format!("held at {share}"));
-        assert!(world.signal("calls").message.contains("are usual"));
-        assert_eq!(world.signal("calls").answer(), SignalAnswer::Inconclusive);
+        assert!(world.signal("traffic").message.contains("are usual"));
+        assert_eq!(
+            world.signal("traffic").verdict(),
+            SignalVerdict::Inconclusive
+        );
     }
 }
 
@@ -45,9 +48,9 @@ fn five_minutes_without_calls_only_delay_the_rollout() {
     for start in [0, 150, 500] {
         let mut world = with(HEALTHY);
         world.run(start);
-        world.calls_per_second = 0.0;
+        world.requests_per_second = 0.0;
         world.run(300);
-        world.calls_per_second = 20.0;
+        world.requests_per_second = 20.0;
         assert_eq!(world.answer(), "done at 9000");
         assert!(world.seconds >= 1_200, "{}", world.seconds);
     }
@@ -57,12 +60,12 @@ fn five_minutes_without_calls_only_delay_the_rollout() {
 fn calls_in_bursts_and_two_calls_a_second_are_no_silence() {
     let mut world = with(HEALTHY);
     for second in 0..1_200 {
-        world.calls_per_second = if second % 30 == 10 { 600.0 } else { 0.0 };
+        world.requests_per_second = if second % 30 == 10 { 600.0 } else { 0.0 };
         world.run(1);
     }
     assert_eq!(world.stage(), "done at 9000");
     let mut world = World {
-        calls_per_second: 2.0,
+        requests_per_second: 2.0,
         ..World::new(Default::default())
     };
     assert_eq!(world.answer(), "done at 9000");
@@ -87,7 +90,7 @@ fn first_failures_of_new_instances_are_tolerated_and_named() {
     assert_eq!(world.answer(), "done at 9000");
     assert!(
         world
-            .signal("failures")
+            .signal("error-rate")
             .message
             .contains("9 failures among the first calls")
     );
@@ -150,7 +153,7 @@ fn calls_during_a_drain_and_the_next_connect_are_no_failures() {
     world.run(3);
     world.canary = HEALTHY;
     assert_eq!(world.answer(), "done at 9000");
-    assert_eq!(world.signal("failures").metrics[0].canary, Some(0.0));
+    assert_eq!(world.signal("error-rate").metrics[0].canary, Some(0.0));
 }
 
 #[test]
@@ -200,7 +203,7 @@ fn latency_that_open_streams_hide_is_not_judged() {
         ..with(taking(200.0))
     };
     assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("It has no result in latency and size");
+    world.assert_says("It has no result in latency and response-size");
     assert!(world.signal("latency").message.contains("open streams"));
 }
 

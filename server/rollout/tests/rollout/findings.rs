@@ -1,6 +1,6 @@
 //! Matches the typed reason for a decision, so that tests don't depend on its wording.
 
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_rollout::finding::{Caveat, Control, Errors, Finding, Mean, Quantity};
 use trimtab_rollout::reason::{Clause, Reason};
 

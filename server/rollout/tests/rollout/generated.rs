@@ -145,7 +145,7 @@ fn table(rollouts: &[Rollout]) -> String {
             let outcomes: Vec<&Outcome> = rollouts
                 .iter()
                 .filter(|rollout| {
-                    is_about(rollout) && rates.contains(&rollout.service.calls_per_second)
+                    is_about(rollout) && rates.contains(&rollout.service.requests_per_second)
                 })
                 .map(|rollout| &rollout.outcome)
                 .collect();

@@ -6,13 +6,13 @@ use trimtab_registry::rollout::{Action, Plan};
 use crate::world::{HEALTHY, Release, World, taking};
 
 /// The calls to the canary that the current step has judged.
-fn judged_calls(world: &World) -> u64 {
+fn judged_requests(world: &World) -> u64 {
     let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
     checkpoint.services[0]
         .analysis
         .as_ref()
         .unwrap()
-        .canary_calls
+        .canary_requests
 }
 
 fn in_the_bake() -> World {
@@ -81,15 +81,15 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
 fn calls_count_once_when_a_replica_restarts_or_misses_a_poll() {
     let mut world = in_the_bake();
     world.run(51);
-    assert_eq!(judged_calls(&world), 2_500);
+    assert_eq!(judged_requests(&world), 2_500);
     world.replicas[1].restart();
     world.run(15);
-    assert_eq!(judged_calls(&world), 3_000);
+    assert_eq!(judged_requests(&world), 3_000);
     world.replicas[1].is_silent = true;
     world.run(5);
     world.replicas[1].is_silent = false;
     world.run(10);
-    assert_eq!(judged_calls(&world), 3_250);
+    assert_eq!(judged_requests(&world), 3_250);
 }
 
 #[test]

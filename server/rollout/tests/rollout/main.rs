@@ -23,7 +23,7 @@ mod metrics;
 mod noisy_service;
 mod promises;
 mod queries;
-mod recorded_calls;
+mod recorded_requests;
 mod recordings;
 mod registry;
 mod releases;

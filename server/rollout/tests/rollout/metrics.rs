@@ -10,7 +10,7 @@ use trimtab_load::load::Load;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::scrape::parser::Parser;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::v1::SignalAnswer::{self, Inconclusive, NotJudged, Passes, Worse};
+use trimtab_proto::v1::SignalVerdict::{self, Fail, Inconclusive, Pass, Skipped};
 use trimtab_registry::instance::Metadata;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::Judge;
@@ -25,7 +25,7 @@ use crate::run::{End, Run};
 /// What an instance counts in one interval.
 #[derive(Clone, Copy)]
 struct Work {
-    calls: f64,
+    requests: f64,
     /// Further calls, to a second route. They all fail.
     failed: f64,
     seconds: f64,
@@ -36,7 +36,7 @@ struct Work {
 }
 
 const USUAL: Work = Work {
-    calls: 100.0,
+    requests: 100.0,
     failed: 0.0,
     seconds: 1.0,
     cpu: 0.1,
@@ -99,7 +99,7 @@ impl Bake {
             {
                 let mut parser = Parser::new(Vec::new(), target.counters.clone());
                 if let Some(Work {
-                    calls,
+                    requests,
                     failed,
                     seconds,
                     cpu,
@@ -113,12 +113,12 @@ impl Bake {
                         .or_insert([1e3; 5]);
                     totals
                         .iter_mut()
-                        .zip([calls, failed, seconds, cpu, compiler * 1e3])
+                        .zip([requests, failed, seconds, cpu, compiler * 1e3])
                         .for_each(|(total, more)| *total += more);
-                    let [calls, failed, seconds, cpu, compiler] = totals;
+                    let [requests, failed, seconds, cpu, compiler] = totals;
                     let text = format!(
                         r#"
-                        http_requests_total{{handler="/a",code="200"}} {calls}
+                        http_requests_total{{handler="/a",code="200"}} {requests}
                         http_requests_total{{handler="/b",code="500"}} {failed}
                         http_request_duration_seconds_sum{{handler="/a"}} {seconds}
                         process_cpu_seconds_total {cpu}
@@ -140,10 +140,10 @@ impl Bake {
     }
 
     /// Adds gRPC clients: they report the calls and failures of v1 and v2, but no methods.
-    fn with_callers(mut self, calls: u64, errors: [u64; 2]) -> Bake {
+    fn with_callers(mut self, requests: u64, errors: [u64; 2]) -> Bake {
         for (group, errors) in ["v1", "v2"].into_iter().zip(errors) {
             let load = Load {
-                calls,
+                requests,
                 errors,
                 ..Load::default()
             };
@@ -153,7 +153,7 @@ impl Bake {
     }
 
     #[track_caller]
-    fn assert(&mut self, name: &str, answer: SignalAnswer, text: &str) -> &mut Bake {
+    fn assert(&mut self, name: &str, answer: SignalVerdict, text: &str) -> &mut Bake {
         let signals = self
             .judge
             .checkpoint()
@@ -164,7 +164,7 @@ impl Bake {
             .signals;
         let signal = signals.iter().find(|signal| signal.name == name).unwrap();
         assert!(
-            signal.answer() == answer && signal.message.contains(text),
+            signal.verdict() == answer && signal.message.contains(text),
             "{signal:?}"
         );
         self
@@ -180,20 +180,20 @@ fn failures_that_only_a_few_callers_see_still_roll_back() {
     Bake::start()
         .with_callers(10, [0, 5])
         .run(20, canary(USUAL))
-        .assert("failures", Worse, "50.00%");
+        .assert("error-rate", Fail, "50.00%");
 }
 
 #[test]
 fn failures_that_no_caller_reports_roll_back() {
     let fails = Work {
-        calls: 80.0,
+        requests: 80.0,
         failed: 20.0,
         ..USUAL
     };
     Bake::start()
         .run(20, canary(fails))
-        .assert("failures", Worse, "500 for /b")
-        .assert("failures", Worse, "from the metrics of the instances");
+        .assert("error-rate", Fail, "500 for /b")
+        .assert("error-rate", Fail, "from the metrics of the instances");
 }
 
 #[test]
@@ -202,44 +202,44 @@ fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
         seconds: 2.0,
         ..USUAL
     };
-    for (work, answer) in [(USUAL, Passes), (slow, Worse)] {
+    for (work, answer) in [(USUAL, Pass), (slow, Fail)] {
         Bake::start()
             .with_callers(200, [0, 0])
             .run(25, canary(work))
             .assert("latency", answer, "from the metrics of the instances");
     }
     let one_route_fails = Work {
-        calls: 99.0,
+        requests: 99.0,
         failed: 1.0,
         ..USUAL
     };
     Bake::start()
         .with_callers(200, [0, 2])
         .run(25, canary(one_route_fails))
-        .assert("failures", Worse, "/b");
+        .assert("error-rate", Fail, "/b");
 }
 
 #[test]
 fn calls_of_only_one_release_are_not_compared() {
     Bake::start()
         .run(25, [Some(USUAL), Some(USUAL), None, None])
-        .assert("failures", Inconclusive, "v2 had 0 calls")
-        .assert("calls", Inconclusive, "v1-1 cannot be read");
+        .assert("error-rate", Inconclusive, "v2 had 0 calls")
+        .assert("traffic", Inconclusive, "v1-1 cannot be read");
 }
 
 #[test]
 fn instance_that_stops_answering_makes_the_step_wait() {
     let mut bake = Bake::start();
     bake.run(25, canary(USUAL))
-        .assert("cpu", Passes, "")
+        .assert("cpu", Pass, "")
         .run(3, [None, Some(USUAL), Some(USUAL), Some(USUAL)]);
-    bake.assert("calls", Inconclusive, "v2-0 cannot be read");
+    bake.assert("traffic", Inconclusive, "v2-0 cannot be read");
 }
 
 #[test]
 fn calls_are_not_judged_if_the_counters_of_the_canary_keep_falling() {
     let crashed = Work {
-        calls: -50.0,
+        requests: -50.0,
         cpu: -0.05,
         ..USUAL
     };
@@ -247,7 +247,7 @@ fn calls_are_not_judged_if_the_counters_of_the_canary_keep_falling() {
     for _ in 0..12 {
         bake.run(1, canary(USUAL)).run(1, canary(crashed));
     }
-    bake.assert("calls", NotJudged, "are not known");
+    bake.assert("traffic", Skipped, "are not known");
 }
 
 #[test]
@@ -257,17 +257,17 @@ fn one_instance_whose_counters_fall_is_left_out() {
             25,
             [COSTLY, COSTLY, USUAL, Work { cpu: -1.0, ..USUAL }].map(Some),
         )
-        .assert("cpu", Worse, "CPU time");
+        .assert("cpu", Fail, "CPU time");
 }
 
 #[test]
 fn counter_is_worse_only_in_its_direction() {
     let idle = Work { cpu: 0.0, ..USUAL };
     for (rule, work, answer) in [
-        ("must-not-fall", idle, Worse),
-        ("must-not-fall", COSTLY, Passes),
-        ("must-not-rise", idle, Passes),
-        ("must-not-rise", COSTLY, Worse),
+        ("must-not-fall", idle, Fail),
+        ("must-not-fall", COSTLY, Pass),
+        ("must-not-rise", idle, Pass),
+        ("must-not-rise", COSTLY, Fail),
     ] {
         Bake::with_counters(&[&format!("{rule}=process_cpu_seconds_total")])
             .run(25, canary(work))
@@ -279,7 +279,7 @@ fn counter_is_worse_only_in_its_direction() {
 fn counter_that_no_release_has_does_not_pass() {
     Bake::with_counters(&["must-not-fall=orders_total"])
         .run(25, canary(USUAL))
-        .assert("counters", NotJudged, "neither release has that counter");
+        .assert("counters", Skipped, "neither release has that counter");
 }
 
 #[test]
@@ -291,19 +291,19 @@ fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
     Bake::start()
         .run(15, canary(USUAL))
         .run(10, full)
-        .assert("growth", Inconclusive, "threads")
+        .assert("resource-growth", Inconclusive, "threads")
         .run(7, full)
-        .assert("growth", Inconclusive, "stopped rising")
+        .assert("resource-growth", Inconclusive, "stopped rising")
         .run(8, full)
-        .assert("growth", Passes, "");
+        .assert("resource-growth", Pass, "");
 }
 
 #[test]
 fn compiling_jvm_may_be_slower_only_by_its_extra_cpu_time() {
     for (compiler, seconds, answer, text) in [
-        (0.2, 1.4, NotJudged, "still compiles"),
-        (0.2, 2.0, Worse, "The threshold is 15.0 ms"),
-        (0.0, 1.4, Worse, "The threshold is 12.0 ms"),
+        (0.2, 1.4, Skipped, "still compiles"),
+        (0.2, 2.0, Fail, "The threshold is 15.0 ms"),
+        (0.0, 1.4, Fail, "The threshold is 12.0 ms"),
     ] {
         Bake::start()
             .run(
@@ -338,8 +338,8 @@ fn without_reports(counted: Option<f64>, seed: u64) -> End {
             .scrape_targets(&run.log.registry, &run.log.rollout())
         {
             let (id, mut parser) = (target.instance.id().as_str(), Parser::default());
-            let calls = served.get(id).map_or(1, |calls| calls + 1);
-            let text = format!("http_requests_total{{handler=\"/a\",code=\"200\"}} {calls}\n");
+            let requests = served.get(id).map_or(1, |requests| requests + 1);
+            let text = format!("http_requests_total{{handler=\"/a\",code=\"200\"}} {requests}\n");
             parser.feed(text.as_bytes()).unwrap();
             let result = match counted {
                 None if id.starts_with("v2") => Err(ScrapeError::Timeout),
@@ -377,6 +377,6 @@ fn canary_that_cannot_be_observed_or_loses_calls_is_held_at_its_first_step() {
             );
         }
         let end = without_reports(Some(1.0), seed);
-        assert!(end.state == State::Done && !end.was_held(), "{end:?}");
+        assert!(end.state == State::Completed && !end.was_held(), "{end:?}");
     }
 }

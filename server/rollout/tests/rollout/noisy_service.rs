@@ -8,8 +8,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums, Table};
-use trimtab_proto::calls::Status;
 use trimtab_proto::latency::{BUCKETS, Latencies, bucket};
+use trimtab_proto::requests::Status;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::rollout::Plan;
 
@@ -76,8 +76,8 @@ impl Episode {
 }
 
 impl Service {
-    /// `calls` and `fails` are those of the canary and the control.
-    fn interval(&mut self, log: &Log, calls: [f64; 2], fails: [f64; 2]) -> ServiceLoad {
+    /// `requests` and `fails` are those of the canary and the control.
+    fn interval(&mut self, log: &Log, requests: [f64; 2], fails: [f64; 2]) -> ServiceLoad {
         self.drift = 0.96 * self.drift + self.random.random_range(-0.15..0.15);
         let outage = self.outage.advance(&mut self.random, 2.0, (0.02, 0.5));
         let succeeds = (1.0 - 0.001 * self.drift.exp()) * (1.0 - outage);
@@ -96,18 +96,18 @@ impl Service {
                 let random = &mut self.random;
                 let hang = hang.advance(random, 0.5, (0.2, 1.0));
                 // Weighted round robin gives each instance almost exactly its share.
-                let calls = (calls[side] / INSTANCES as f64 + random.random::<f64>()) as u64;
+                let requests = (requests[side] / INSTANCES as f64 + random.random::<f64>()) as u64;
                 let errors = binomial(
                     random,
-                    calls,
+                    requests,
                     1.0 - succeeds * (1.0 - hang) * (1.0 - fails[side]),
                 );
-                (load.calls, load.errors) = (load.calls + calls, load.errors + errors);
-                if calls > 0 && self.case.names_instances {
+                (load.requests, load.errors) = (load.requests + requests, load.errors + errors);
+                if requests > 0 && self.case.names_instances {
                     named.insert(
                         instance.id().clone(),
                         Load {
-                            calls,
+                            requests,
                             errors,
                             ..Load::default()
                         },
@@ -116,7 +116,7 @@ impl Service {
             }
             // Each report has the calls that are in flight at that moment.
             load.time_in_flight =
-                Duration::from_secs(binomial(&mut self.random, load.calls, 0.12 * slowdown));
+                Duration::from_secs(binomial(&mut self.random, load.requests, 0.12 * slowdown));
             if self.case.reports_latencies {
                 service
                     .tables
@@ -138,26 +138,26 @@ impl Service {
                 let method = (20.0 * (1.0 - random.random::<f64>().sqrt())) as usize % 20;
                 let is_paused = has_pause && random.random_bool(0.2 / INSTANCES as f64);
                 let seconds = 0.01 * (method + 1) as f64 * slowdown * normal(random).exp();
-                let (latency, calls) = (
+                let (latency, requests) = (
                     Duration::from_secs_f64(seconds + f64::from(is_paused)),
                     (all + draw) / draws,
                 );
-                let micros = latency.as_micros() as u64 * calls;
+                let micros = latency.as_micros() as u64 * requests;
                 methods[method] = methods[method].merge(Sums {
-                    calls,
+                    requests,
                     micros,
                     body_micros: 0,
                     bytes: micros / 10,
                 });
                 if status == Status::OK {
-                    counts[bucket(latency)] += calls as u32;
-                    load.latency_total += latency * calls as u32;
+                    counts[bucket(latency)] += requests as u32;
+                    load.latency_total += latency * requests as u32;
                 }
             }
             for (name, sums) in METHODS
                 .iter()
                 .zip(methods)
-                .filter(|(_, sums)| sums.calls > 0)
+                .filter(|(_, sums)| sums.requests > 0)
             {
                 table.add(
                     name,
@@ -175,20 +175,20 @@ impl Service {
 }
 
 /// Draws the gaps between failures from the geometric distribution.
-fn binomial(random: &mut SmallRng, calls: u64, probability: f64) -> u64 {
-    let mut left = calls as f64;
-    for failed in 0..calls {
+fn binomial(random: &mut SmallRng, requests: u64, probability: f64) -> u64 {
+    let mut left = requests as f64;
+    for failed in 0..requests {
         left -= (random.random::<f64>().ln() / (1.0 - probability).ln()).floor() + 1.0;
         if left < 0.0 {
             return failed;
         }
     }
-    calls
+    requests
 }
 
 /// Runs a rollout with the default plan. Also returns the calls that the release has made fail or
 /// slower, until the minute `watched_until`.
-pub(crate) fn run(case: Case, calls_per_second: f64, seed: u64) -> (End, f64) {
+pub(crate) fn run(case: Case, requests_per_second: f64, seed: u64) -> (End, f64) {
     let mut service = Service {
         random: SmallRng::seed_from_u64(seed),
         case,
@@ -198,12 +198,13 @@ pub(crate) fn run(case: Case, calls_per_second: f64, seed: u64) -> (End, f64) {
     };
     let mut harmed = 0.0;
     let mut interval = |log: &Log, Moment { share, minute, .. }| {
-        let calls = [share, 1.0 - share].map(|share| 5.0 * calls_per_second * share);
+        let requests = [share, 1.0 - share].map(|share| 5.0 * requests_per_second * share);
         let fails = (case.fails)(share, minute);
         if minute < case.watched_until {
-            harmed += calls[0] * fails[0].max((case.slowdown > 1.0).into()) + calls[1] * fails[1];
+            harmed +=
+                requests[0] * fails[0].max((case.slowdown > 1.0).into()) + requests[1] * fails[1];
         }
-        service.interval(log, calls, fails)
+        service.interval(log, requests, fails)
     };
     let end = Run::start(
         Log::new(&["s"], INSTANCES),

@@ -1,6 +1,6 @@
 //! The promises of canary analysis. Each simulation checks them after each move.
 
-use trimtab_proto::v1::{CanaryAnalysis, Metric, SignalAnswer, SignalResult};
+use trimtab_proto::v1::{CanaryAnalysis, Metric, SignalResult, SignalVerdict};
 use trimtab_registry::rollout::{Cause, Plan, Rollout, State};
 use trimtab_registry::state::Registry;
 use trimtab_rollout::stored_checkpoint;
@@ -46,7 +46,7 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
         is_control_worse || after.plan.report_only || after.has_shipped || is_above_bake;
     if after.state == State::Held && !is_excepted {
         let can_roll_back =
-            registry.check_roll_back(after).is_ok() && !stored_checkpoint(after).is_way_back_broken;
+            registry.check_roll_back(after).is_ok() && !stored_checkpoint(after).is_rollback_unsafe;
         let is_held_as_worse = is_canary_worse && after.finding.cause == Cause::Analysis;
         assert!(
             !(is_held_as_worse && can_roll_back) || before.state == State::Held,
@@ -55,7 +55,7 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
         );
         let can_step_back = registry.check_step_back(after).is_ok()
             && !after.is_suspicion_overruled
-            && !stored_checkpoint(after).is_way_back_broken;
+            && !stored_checkpoint(after).is_rollback_unsafe;
         assert!(
             !(after.finding.cause == Cause::CanarySuspected && can_step_back),
             "a suspected canary is held above its first share. {}",
@@ -67,15 +67,15 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
 /// The signal `service` is about both releases together.
 fn has_worse_canary(verdict: &CanaryAnalysis) -> bool {
     let mut signals = verdict.signals.iter();
-    signals.any(|signal| signal.answer() == SignalAnswer::Worse && signal.name != "service")
+    signals.any(|signal| signal.verdict() == SignalVerdict::Fail && signal.name != "service")
 }
 
 /// Whether a value that covers all requests is beyond its threshold, and no outlier explains that.
 fn is_beyond_threshold(signal: &SignalResult, plan: &Plan) -> bool {
     let must_wait = |metric: &Metric| match signal.name.as_str() {
         // A bake can't resolve less than half a percentage point.
-        "failures" | "successes" => metric.canary() > metric.control() + 0.005,
-        "open-calls" | "queries" | "service" => true,
+        "error-rate" | "success-rate" => metric.canary() > metric.control() + 0.005,
+        "in-flight" | "queries" | "service" => true,
         "latency" => metric.name == "mean",
         _ => false,
     };
@@ -85,5 +85,5 @@ fn is_beyond_threshold(signal: &SignalResult, plan: &Plan) -> bool {
         && signal
             .metrics
             .iter()
-            .any(|metric| metric.is_beyond && must_wait(metric))
+            .any(|metric| metric.exceeds_threshold && must_wait(metric))
 }

@@ -52,7 +52,7 @@ fn assert_ends(end: &End, state: State, share: u32, expected: Expected) {
 #[test]
 fn equal_values_pass_and_their_windows_do_not_overlap() {
     let (end, asked) = run(true, |values| Ok(values.map(Some)));
-    assert_ends(&end, State::Done, 100, Text("queries"));
+    assert_ends(&end, State::Completed, 100, Text("queries"));
     assert!(!end.message.contains("no result in queries"), "{end:?}");
     assert!(asked.len() >= 10);
     assert!(
@@ -72,12 +72,17 @@ fn value_is_worse_only_in_the_direction_of_its_query() {
     let rises: fn([f64; 2]) -> Answer = |[canary, control]| Ok([Some(3.0 * canary), Some(control)]);
     let is_zero = finding!(Finding::Mean(Mean::Beyond(Quantity::Query(name), metric))
         if name == "paid" && metric.canary == Some(0.0));
-    let is_beyond = finding!(Finding::Mean(Mean::Beyond(Quantity::Query(name), _))
+    let exceeds_threshold = finding!(Finding::Mean(Mean::Beyond(Quantity::Query(name), _))
         if name == "paid");
     assert_ends(&run(true, falls).0, State::RolledBack, 50, Has(is_zero));
-    assert_ends(&run(false, rises).0, State::RolledBack, 50, Has(is_beyond));
-    assert_ends(&run(false, falls).0, State::Done, 100, Any);
-    assert_ends(&run(true, rises).0, State::Done, 100, Any);
+    assert_ends(
+        &run(false, rises).0,
+        State::RolledBack,
+        50,
+        Has(exceeds_threshold),
+    );
+    assert_ends(&run(false, falls).0, State::Completed, 100, Any);
+    assert_ends(&run(true, rises).0, State::Completed, 100, Any);
 }
 
 #[test]
@@ -102,7 +107,7 @@ fn zero_for_both_releases_passes_only_if_the_value_must_not_rise() {
     let cannot_fall = finding!(Finding::NoData(NoData::Query(name, QueryProblem::CannotFall))
         if name == "paid");
     assert_ends(&run(true, zeros).0, State::Held, 50, Has(cannot_fall));
-    assert_ends(&run(false, zeros).0, State::Done, 100, Any);
+    assert_ends(&run(false, zeros).0, State::Completed, 100, Any);
 }
 
 #[test]

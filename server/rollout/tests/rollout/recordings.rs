@@ -18,7 +18,7 @@ use trimtab_load::history::History;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::scrape::parser::Parser;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::v1::{SignalAnswer, SignalResult};
+use trimtab_proto::v1::{SignalResult, SignalVerdict};
 use trimtab_registry::instance::{Capacity, Metadata};
 use trimtab_registry::rollout::{IfNoData, Plan};
 use trimtab_rollout::Judge;
@@ -42,8 +42,8 @@ fn each_recorded_release_gets_its_verdict() {
             let mut stopping = bake([canary, control]);
             stopping.retain(|signal| {
                 matches!(
-                    signal.answer(),
-                    SignalAnswer::Inconclusive | SignalAnswer::Worse
+                    signal.verdict(),
+                    SignalVerdict::Inconclusive | SignalVerdict::Fail
                 ) && signal.name != ignored
             });
             let is_right = match required {
@@ -83,7 +83,7 @@ fn verdict_says_why_the_cpu_is_not_judged() {
             .find(|signal| signal.name == "cpu")
             .unwrap();
         assert!(
-            cpu.answer() == SignalAnswer::NotJudged && cpu.message.contains(reason),
+            cpu.verdict() == SignalVerdict::Skipped && cpu.message.contains(reason),
             "{cpu:?}"
         );
     }
@@ -94,10 +94,10 @@ fn is_of_rule(signal: &SignalResult, rule: &str) -> bool {
         signal
             .metrics
             .iter()
-            .any(|metric| metric.name.contains(name) && metric.is_beyond)
+            .any(|metric| metric.name.contains(name) && metric.exceeds_threshold)
     };
     match rule {
-        "failures" | "latency" => signal.name == rule,
+        "error-rate" | "latency" => signal.name == rule,
         "cpu" => is_over("CPU"),
         "outgoing failed" => is_over("failed outgoing"),
         "counter" => is_over("orders_total"),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, NewCanary, Register, Rollback,
-    RollbackTarget, ServiceShift, Share, Shift, StartRollout, SteerRollout, Target, Undo,
+    RollbackTarget, ServiceShift, Share, Shift, StartRollout, Target, Undo, UpdateRollout,
 };
 use trimtab_registry::instance::{Capacity, DeclaredStatus, Instance, InstanceSpec, Metadata};
 use trimtab_registry::outcome::Outcome;
@@ -200,7 +200,7 @@ impl Log {
     }
 
     pub(crate) fn steer(&mut self, action: Action) {
-        self.apply(&Command::SteerRollout(SteerRollout {
+        self.apply(&Command::UpdateRollout(UpdateRollout {
             service: "s".parse().unwrap(),
             action,
             expected_id: None,

@@ -11,7 +11,7 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::COUNTED_INSTANCES_MAX;
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Plan, State};
 
@@ -78,7 +78,7 @@ fn check(cases: &[Case], seeds: u64) {
 
 fn is_right(case: &Case, end: &End) -> bool {
     let has_state = match case.verdict {
-        Verdict::Shipped => end.state == State::Done && !end.is_held_before_shipping(),
+        Verdict::Shipped => end.state == State::Completed && !end.is_held_before_shipping(),
         Verdict::Held(share) => end.state == State::Held && end.shares.last() == Some(&share),
         Verdict::RolledBack(_) => end.state == State::RolledBack,
     };
@@ -89,7 +89,7 @@ fn run(case: &Case, seed: u64) -> End {
     let mut service = Service {
         case,
         random: SmallRng::seed_from_u64(seed),
-        earlier_calls: BTreeMap::new(),
+        earlier_requests: BTreeMap::new(),
         // Ten old streams stay open on the control.
         open: BTreeMap::from([(false, 10)]),
     };
@@ -106,7 +106,7 @@ fn run(case: &Case, seed: u64) -> End {
 struct Service<'a> {
     case: &'a Case,
     random: SmallRng,
-    earlier_calls: BTreeMap<(bool, usize), u64>,
+    earlier_requests: BTreeMap<(bool, usize), u64>,
     /// The responses that have not ended.
     open: BTreeMap<bool, u64>,
 }
@@ -115,23 +115,26 @@ impl Service<'_> {
     fn interval(&mut self, log: &Log, at: Moment) -> ServiceLoad {
         let (case, mut load) = (self.case, ServiceLoad::default());
         let (rate, instances) = (
-            (case.calls_per_second)(at),
+            (case.requests_per_second)(at),
             [log.group("v1"), log.group("v2")],
         );
-        self.earlier_calls
+        self.earlier_requests
             .retain(|(is_canary, _), _| *is_canary || at.share < 1.0);
         for _ in 0..(5.0 * rate) as u32 {
             let [draw, other]: [f64; 2] = self.random.random();
             let bucket = (case.bucket)(draw, other);
             let is_canary = bucket.map_or(other, |bucket| f64::from(bucket) / 1e4) < at.share;
             let instance = self.random.random_range(0..case.instances);
-            let earlier_calls = self.earlier_calls.entry((is_canary, instance)).or_default();
+            let earlier_requests = self
+                .earlier_requests
+                .entry((is_canary, instance))
+                .or_default();
             let mut call = Call {
                 at,
                 draw,
                 is_canary,
                 instance,
-                earlier_calls: *earlier_calls,
+                earlier_requests: *earlier_requests,
                 load: rate * if is_canary { at.share } else { 1.0 - at.share }
                     / case.instances as f64,
                 method: 0,
@@ -141,7 +144,7 @@ impl Service<'_> {
                 body_ms: 0.1,
                 bytes: 300,
             };
-            *earlier_calls += 1;
+            *earlier_requests += 1;
             (case.change)(&mut call);
             let is_canary = call.is_canary;
             let Some(status) = call.status else {
@@ -149,7 +152,7 @@ impl Service<'_> {
                 continue;
             };
             let sums = Sums {
-                calls: 1,
+                requests: 1,
                 micros: (1e3 * call.ms) as u64,
                 body_micros: (1e3 * call.body_ms) as u64,
                 bytes: call.bytes,
@@ -188,18 +191,18 @@ pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str
         .or_default()
         .add(method, row);
     let of_group = service.groups.entry(Some(group.clone())).or_default();
-    of_group.sticky_calls += row.set.map_or(0, |_| row.sums.calls);
+    of_group.sticky_requests += row.set.map_or(0, |_| row.sums.requests);
     if row.is_success() {
-        let each = latency / row.sums.calls as u32;
-        (0..row.sums.calls).for_each(|_| of_group.latencies.count(each));
+        let each = latency / row.sums.requests as u32;
+        (0..row.sums.requests).for_each(|_| of_group.latencies.count(each));
     }
     let instances = service.instances.entry(group.clone()).or_default();
-    let call = Load::from_status(row.status, row.sums.calls);
+    let call = Load::from_status(row.status, row.sums.requests);
     for sum in [
         instances.entry(instance.id().clone()).or_default(),
         of_group,
     ] {
-        sum.calls += call.calls;
+        sum.requests += call.requests;
         sum.errors += call.errors;
         sum.client_errors += call.client_errors;
         sum.redirects += call.redirects;

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
-use trimtab_client_core::traits::{Sampler, Traits};
+use trimtab_client_core::response_features::{Features, Sampler};
 use trimtab_load::rate::Fault;
 use trimtab_load::samples::Sampled;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
-use trimtab_proto::calls::{Outcome, Status};
+use trimtab_proto::requests::{Outcome, Status};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::check_options;
@@ -41,7 +41,7 @@ struct Call {
     draws: [f64; 4],
     method: &'static str,
     row: Row,
-    traits: Vec<&'static str>,
+    features: Vec<&'static str>,
     is_compressed: bool,
 }
 
@@ -63,7 +63,7 @@ impl Caller {
         (load, at): (&mut ServiceLoad, Moment),
         (instance, method, row): (&Instance, &str, Row),
         random: f64,
-        traits: impl FnOnce() -> Traits,
+        features: impl FnOnce() -> Features,
     ) {
         count(load, instance, method, row);
         let (kind, is_canary) = (
@@ -74,7 +74,7 @@ impl Caller {
         if at.share > 0.0
             && matches!(row.status.outcome(), Outcome::Success | Outcome::Redirect)
             && self.sampler.wants(kind, is_canary, now, random)
-            && let Some(comparison) = self.sampler.compare(kind, is_canary, &traits())
+            && let Some(comparison) = self.sampler.compare(kind, is_canary, &features())
         {
             let sampled = Sampled {
                 method: method.to_owned(),
@@ -93,33 +93,33 @@ impl Caller {
 
 impl Call {
     fn lose_if(&mut self, condition: bool, prefix: &str) {
-        (self.traits).retain(|name| !condition || !name.starts_with(prefix));
+        (self.features).retain(|name| !condition || !name.starts_with(prefix));
     }
 
-    fn traits(&self) -> Traits {
+    fn features(&self) -> Features {
         let is_seen = |name: &&&str| !self.is_compressed || name.starts_with(['t', 'h']);
-        Traits {
+        Features {
             names: self
-                .traits
+                .features
                 .iter()
                 .filter(is_seen)
                 .map(|name| (*name).to_owned())
                 .collect(),
-            knows_fields: !self.is_compressed && self.traits.contains(&"type json"),
+            knows_fields: !self.is_compressed && self.features.contains(&"type json"),
             // Every body is a list, and its items always have an ID.
-            has_items: !self.is_compressed && self.traits.contains(&"field id"),
+            has_items: !self.is_compressed && self.features.contains(&"field id"),
             was_read: !self.is_compressed,
             is_compressed: self.is_compressed,
         }
     }
 }
 
-fn run(calls_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Call)) -> End {
-    run_with_elections(calls_per_second, ignore, seed, change, |_| false)
+fn run(requests_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Call)) -> End {
+    run_with_elections(requests_per_second, ignore, seed, change, |_| false)
 }
 
 fn run_with_elections(
-    calls_per_second: u32,
+    requests_per_second: u32,
     ignore: &[&str],
     seed: u64,
     change: fn(&mut Call),
@@ -128,7 +128,7 @@ fn run_with_elections(
     let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
     let mut interval = |log: &Log, at: Moment| {
         let (mut load, instances) = (ServiceLoad::default(), [log.group("v1"), log.group("v2")]);
-        for _ in 0..5 * calls_per_second {
+        for _ in 0..5 * requests_per_second {
             let mut call = Call {
                 at,
                 is_canary: random.random_bool(at.share),
@@ -137,20 +137,20 @@ fn run_with_elections(
                 method: ["GET /a", "GET /a", "GET /b", "GET /c"][random.random_range(0..4)],
                 row: Row {
                     sums: Sums {
-                        calls: 1,
+                        requests: 1,
                         micros: random.random_range(15_000..25_000),
                         body_micros: 0,
                         bytes: 300,
                     },
                     ..Row::default()
                 },
-                traits: USUAL.to_vec(),
+                features: USUAL.to_vec(),
                 is_compressed: false,
             };
             change(&mut call);
             let instance = instances[usize::from(call.is_canary)][call.instance];
             let called = (instance, call.method, call.row);
-            caller.report((&mut load, at), called, random.random(), || call.traits());
+            caller.report((&mut load, at), called, random.random(), || call.features());
         }
         load
     };
@@ -177,7 +177,7 @@ fn check(ignore: &[&str], state: State, expected: Expected, change: fn(&mut Call
     );
     for end in &ends {
         assert!(end.state == state && expected.matches(end), "{end:?}");
-        assert!(state != State::Done || !end.was_held(), "{end:?}");
+        assert!(state != State::Completed || !end.was_held(), "{end:?}");
     }
     ends
 }
@@ -248,14 +248,14 @@ fn break_control(call: &mut Call) -> bool {
     let is_broken = !call.is_canary && call.at.minute > 7.0;
     if is_broken {
         call.lose_if(true, "field");
-        call.traits.push("field errors");
+        call.features.push("field errors");
     }
     is_broken
 }
 
 #[test]
 fn errors_of_a_broken_control_do_not_become_its_usual_responses() {
-    check(&[], State::Done, Text("responses"), |call| {
+    check(&[], State::Completed, Text("responses"), |call| {
         break_control(call);
     });
 }
@@ -345,7 +345,7 @@ fn release_that_returns_only_empty_lists_is_rolled_back() {
 
 #[test]
 fn identical_release_ships_although_most_lists_are_empty() {
-    check(&[], State::Done, Text("responses"), |call| {
+    check(&[], State::Completed, Text("responses"), |call| {
         call.lose_if(call.draws[0] < 0.8, "field");
     });
 }
@@ -354,10 +354,10 @@ fn identical_release_ships_although_most_lists_are_empty() {
 fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at() {
     let ends = check(
         &[],
-        State::Done,
+        State::Completed,
         Text("The values in responses were not looked at"),
         |call| {
-            call.traits.extend(
+            call.features.extend(
                 ["field tax", "header link"]
                     .iter()
                     .filter(|_| call.is_canary),
@@ -375,7 +375,7 @@ fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at(
 fn release_that_begins_to_compress_is_shipped() {
     check(
         &[],
-        State::Done,
+        State::Completed,
         Text("none of them by their fields"),
         |call| {
             call.is_compressed = call.is_canary;
@@ -406,7 +406,7 @@ fn body_that_was_not_read_does_not_count_as_one_with_the_field() {
 fn method_with_another_status_is_named_as_not_compared() {
     check(
         &[],
-        State::Done,
+        State::Completed,
         Text("No response of `GET /b` was compared"),
         |call| {
             if call.is_canary && call.method == "GET /b" {
@@ -422,13 +422,13 @@ fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
         |call| call.lose_if(call.is_canary && call.method == "GET /a", "field price");
     check(
         &["responses:field price"],
-        State::Done,
+        State::Completed,
         Text("responses"),
         loses_price,
     );
     check(
         &["responses:GET /a"],
-        State::Done,
+        State::Completed,
         Text("responses"),
         loses_price,
     );
@@ -456,7 +456,7 @@ fn ignored_name_without_its_kind_is_refused() {
 
 #[test]
 fn sticky_user_who_polls_another_format_does_not_decide() {
-    check(&[], State::Done, Text("responses"), |call| {
+    check(&[], State::Completed, Text("responses"), |call| {
         call.row.set = Some((call.draws[1] * 10.0) as u8);
         if call.draws[0] < 0.3 {
             (call.is_canary, call.row.set) = (true, Some(0));
@@ -473,9 +473,9 @@ fn one_instance_that_loses_a_header_holds_the_rollout_and_is_named() {
 }
 
 /// The shares of the optional traits are near the 90 % from which a trait is usual.
-fn check_identical(calls_per_second: u32, seeds: u64) {
+fn check_identical(requests_per_second: u32, seeds: u64) {
     let ends = (0..seeds).into_par_iter().map(|seed| {
-        run(calls_per_second, &["latency"], seed, |call| {
+        run(requests_per_second, &["latency"], seed, |call| {
             let optional = [
                 ("field id", 0.03),
                 ("field price", 0.09),
@@ -488,10 +488,10 @@ fn check_identical(calls_per_second: u32, seeds: u64) {
         })
     });
     let stopped: Vec<End> = ends
-        .filter(|end| end.state != State::Done || end.was_held())
+        .filter(|end| end.state != State::Completed || end.was_held())
         .collect();
     println!(
-        "{} of {seeds} were stopped at {calls_per_second} calls/s",
+        "{} of {seeds} were stopped at {requests_per_second} calls/s",
         stopped.len()
     );
     assert!(100 * stopped.len() as u64 <= seeds, "{stopped:#?}");
@@ -505,8 +505,8 @@ fn at_most_1_of_100_identical_releases_with_optional_traits_is_stopped() {
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn at_most_10_of_1000_identical_releases_with_optional_traits_are_stopped() {
-    for calls_per_second in [3, 50] {
-        check_identical(calls_per_second, 1_000);
+    for requests_per_second in [3, 50] {
+        check_identical(requests_per_second, 1_000);
     }
 }
 
@@ -517,7 +517,7 @@ fn short_bake_does_not_pass_while_most_samples_lack_a_field() {
         let mut load = ServiceLoad::default();
         for instance in [log.group("v1")[0], log.group("v2")[0]] {
             let sums = Sums {
-                calls: 30,
+                requests: 30,
                 micros: 600_000,
                 body_micros: 0,
                 bytes: 9_000,

@@ -1,7 +1,7 @@
 //! Instances that end without a drain.
 
 use trimtab_load::rate::Fault;
-use trimtab_proto::v1::SignalAnswer;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_rollout::finding::{Errors, Finding};
 
@@ -35,7 +35,7 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
             world.stage()
         );
         let signal = world.signal("restarts");
-        assert_eq!(signal.answer(), SignalAnswer::Worse);
+        assert_eq!(signal.verdict(), SignalVerdict::Fail);
         world.assert_has(finding!(Finding::Restarts { instances, restarts, .. }
             if instances.len() == 3 && restarts.canary == signal.metrics[0].canary() as usize));
         world.assert_has(finding!(Finding::Restarts {
@@ -95,9 +95,9 @@ fn one_event_is_no_bad_release_however_many_instances_it_ends() {
 fn pods_that_end_after_60_calls_and_restart_later_each_time_are_rolled_back() {
     let mut world = World::small(2, HEALTHY);
     for round in 0..6 {
-        let mut calls = 0.0;
-        while calls < 120.0 && world.log.rollout().is_live() {
-            calls += 20.0 * f64::from(world.log.rollout().share()) / 1e4;
+        let mut requests = 0.0;
+        while requests < 120.0 && world.log.rollout().is_live() {
+            requests += 20.0 * f64::from(world.log.rollout().share()) / 1e4;
             world.run(1);
         }
         for (status, seconds) in [

@@ -5,7 +5,7 @@ use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
+use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 use trimtab_registry::command::{Change, Command, MoveRollout};
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_rollout::Judge;
@@ -57,20 +57,20 @@ pub(crate) struct End {
 }
 
 impl Run {
-    /// Starts a rollout after so many `seconds` in which `calls` has made the calls of v1.
+    /// Starts a rollout after so many `seconds` in which `requests` has made the calls of v1.
     /// With a bake's plan it runs the README's deploy script, with that plan as the first bake.
     pub(crate) fn start(
         mut log: Log,
         plan: Plan,
         seconds: u64,
-        mut calls: impl FnMut(&Log, Moment) -> ServiceLoad,
+        mut requests: impl FnMut(&Log, Moment) -> ServiceLoad,
     ) -> Run {
         let (mut history, mut sum) = (History::default(), Load::default());
         let poll = |sum: &Load| {
             let totals = LoadTotals {
                 group: "v1".to_owned(),
-                totals: Some(CallTotals {
-                    calls: sum.calls,
+                totals: Some(RequestTotals {
+                    requests: sum.requests,
                     errors: sum.errors,
                     latency_micros: sum.latency_total.as_micros() as u64,
                     latency_buckets: sum
@@ -79,7 +79,7 @@ impl Run {
                         .into_iter()
                         .map(u64::from)
                         .collect(),
-                    ..CallTotals::default()
+                    ..RequestTotals::default()
                 }),
                 ..LoadTotals::default()
             };
@@ -102,7 +102,7 @@ impl Run {
         history.add(0, &poll(&sum));
         while log.now_ms < 1_000 * seconds {
             let minute = (log.now_ms as f64 / 1e3 - seconds as f64) / 60.0;
-            let load = calls(
+            let load = requests(
                 &log,
                 Moment {
                     minute,
@@ -245,19 +245,19 @@ impl Run {
     pub(crate) fn finish(
         mut self,
         minutes: f64,
-        mut calls: impl FnMut(&mut Run, Moment) -> ServiceLoad,
+        mut requests: impl FnMut(&mut Run, Moment) -> ServiceLoad,
     ) -> End {
         for _ in 0..3 * 3_600_000 / INTERVAL_MS {
             let (rollout, moment) = (self.log.rollout(), self.moment());
             let is_over = match rollout.state {
                 State::RolledBack => true,
-                State::Done => moment.minute >= minutes,
+                State::Completed => moment.minute >= minutes,
                 state => state == State::Held && moment.minute >= minutes.max(45.0),
             };
             if is_over {
                 return self.end();
             }
-            let load = calls(&mut self, moment);
+            let load = requests(&mut self, moment);
             self.add(load);
         }
         panic!("no answer in three hours: {:?}", self.end);

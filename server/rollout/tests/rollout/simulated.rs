@@ -57,7 +57,7 @@ fn runs(case: Case, rate: f64, count: u64) -> (Vec<End>, f64) {
 fn stopped(ends: &[End]) -> Vec<&End> {
     let stopped = ends
         .iter()
-        .filter(|end| end.state != State::Done || end.was_held());
+        .filter(|end| end.state != State::Completed || end.was_held());
     stopped.collect()
 }
 
@@ -141,7 +141,7 @@ fn table_in_the_docs_is_that_of_the_simulation() {
 
 fn cell(ends: &[End]) -> String {
     let states = [
-        (State::Done, "shipped"),
+        (State::Completed, "shipped"),
         (State::Held, "held"),
         (State::RolledBack, "rolled back"),
     ];

@@ -319,7 +319,7 @@ fn step_back_after_shipping_is_promised_only_with_a_baseline() {
     assert!(is_promised(&shipped()));
 
     let mut world = World {
-        calls_per_second: 0.2,
+        requests_per_second: 0.2,
         ..World::new(Plan::default())
     };
     world.run_to("done at 9000");

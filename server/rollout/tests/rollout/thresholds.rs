@@ -4,7 +4,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums};
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::finding::{Errors, Finding, Mean, Quantity};
 
@@ -80,7 +80,7 @@ impl Traffic {
                 status: Status::http(request.status),
                 set: None,
                 sums: Sums {
-                    calls: 1,
+                    requests: 1,
                     micros: (1e3 * request.ms) as u64,
                     body_micros: 0,
                     bytes: 300,
@@ -135,7 +135,10 @@ impl Request {
 #[track_caller]
 fn assert_stopped(run: &Run) {
     let end = run.end();
-    assert!(!matches!(end.state, State::Done | State::Passed), "{end:?}");
+    assert!(
+        !matches!(end.state, State::Completed | State::Passed),
+        "{end:?}"
+    );
 }
 
 fn assert_control_is_not_blamed(run: &mut Run) {
@@ -188,7 +191,7 @@ fn canary_just_beyond_its_threshold_rarely_passes_on_a_random_dip() {
                 _ => 200,
             };
         });
-        traffic.roll_out().end().state == State::Done
+        traffic.roll_out().end().state == State::Completed
     };
 
     // In about 2% of runs, the sample happens to be clearly within the threshold.
@@ -205,7 +208,7 @@ fn canary_that_is_worse_but_well_within_its_threshold_ships() {
                 request.status = 302;
             }
         });
-        assert_eq!(traffic.roll_out().end().state, State::Done);
+        assert_eq!(traffic.roll_out().end().state, State::Completed);
     }
 }
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use trimtab_load::causes::Troubled;
-use trimtab_load::dependencies::{Calls, Dependencies, Source};
+use trimtab_load::dependencies::{Dependencies, Requests, Source};
 use trimtab_load::history::History;
 use trimtab_load::load::{LOAD_WINDOW, Load};
 use trimtab_load::poll::Poll;
-use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
+use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
-use trimtab_proto::v1::{CallCount, MethodCalls, SignalResult};
+use trimtab_proto::v1::{MethodRequests, RequestCount, SignalResult};
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Status;
 use trimtab_registry::rollout::{Plan, State};
@@ -72,7 +72,7 @@ pub(crate) struct Replica {
 /// Fractions of calls add up over the seconds.
 #[derive(Default)]
 struct Totals {
-    calls: f64,
+    requests: f64,
     errors: f64,
     client_errors: f64,
     unreachable: f64,
@@ -80,7 +80,7 @@ struct Totals {
     latency_micros: f64,
     buckets: Vec<f64>,
     /// The totals at the start of each second of the window, the oldest first.
-    window: VecDeque<CallTotals>,
+    window: VecDeque<RequestTotals>,
 }
 
 pub(crate) struct World {
@@ -88,7 +88,7 @@ pub(crate) struct World {
     pub(crate) controller: Controller,
     /// The callers use the second replica.
     pub(crate) replicas: [Replica; 2],
-    pub(crate) calls_per_second: f64,
+    pub(crate) requests_per_second: f64,
     pub(crate) reports_latencies: bool,
     /// Whether callers report the calls that did not reach their release.
     pub(crate) reports_unreachable: bool,
@@ -130,7 +130,7 @@ impl World {
     /// The same service without a rollout.
     pub(crate) fn with_history(instances: usize, control: Release) -> Self {
         let mut world = Self {
-            calls_per_second: 20.0,
+            requests_per_second: 20.0,
             reports_unreachable: true,
             control,
             ..Self::before_rollout(Log::new(&["s"], instances))
@@ -155,7 +155,7 @@ impl World {
             history: History::default(),
             controller: Controller::new(1),
             replicas: Default::default(),
-            calls_per_second: 100.0,
+            requests_per_second: 100.0,
             reports_latencies: true,
             reports_unreachable: false,
             are_callers_verified: true,
@@ -197,7 +197,7 @@ impl World {
     pub(crate) fn signal(&self, name: &str) -> SignalResult {
         let rollout = self.log.rollout();
         let service = stored_checkpoint(&rollout).services.remove(0);
-        let analysis = if rollout.state == State::Done {
+        let analysis = if rollout.state == State::Completed {
             service.bake
         } else {
             service.analysis
@@ -265,22 +265,22 @@ impl World {
     }
 
     /// Reports calls from a release, such as "s/v1", to another service.
-    pub(crate) fn report(&mut self, from: &str, to: &str, calls: u64, errors: u64) {
+    pub(crate) fn report(&mut self, from: &str, to: &str, requests: u64, errors: u64) {
         let source = Source {
             release: from.parse().ok(),
             is_verified: self.are_callers_verified,
         };
-        let (now, calls) = (
+        let (now, requests) = (
             Duration::from_millis(self.log.now_ms),
-            Calls::from_load(&Load {
-                calls,
+            Requests::from_load(&Load {
+                requests,
                 errors,
                 ..Load::default()
             }),
         );
         self.replicas[1]
             .dependencies
-            .add(now, &source, &to.parse().unwrap(), calls);
+            .add(now, &source, &to.parse().unwrap(), requests);
     }
 
     pub(crate) fn poll(&self) -> Poll {
@@ -303,7 +303,7 @@ impl World {
         for service in self.log.registry.services() {
             let name = service.name().as_str();
             let share = f64::from(service.weight(&"v2".parse().unwrap())) / 10_000.0;
-            let mut calls = 0.0;
+            let mut requests = 0.0;
             for (group, own_share, release) in [
                 ("v2", share, self.canary),
                 ("v1", 1.0 - share, self.control),
@@ -315,18 +315,18 @@ impl World {
                 });
                 let ready: Vec<&str> = ready.map(|instance| instance.id().as_str()).collect();
                 let replica = &mut self.replicas[1];
-                calls += self.calls_per_second * own_share;
+                requests += self.requests_per_second * own_share;
                 if release.is_reached && (!ready.is_empty() || group == "v1") {
                     replica.add(
                         (name, group),
                         &ready,
-                        std::mem::take(&mut calls),
+                        std::mem::take(&mut requests),
                         release,
                         self.reports_latencies,
                     );
                 } else if self.reports_unreachable {
                     let totals = replica.totals.entry((name.into(), group, String::new()));
-                    totals.or_default().unreachable += calls;
+                    totals.or_default().unreachable += requests;
                 }
             }
         }
@@ -334,16 +334,16 @@ impl World {
 }
 
 impl Totals {
-    fn message(&self) -> CallTotals {
-        CallTotals {
-            calls: self.calls as u64,
+    fn message(&self) -> RequestTotals {
+        RequestTotals {
+            requests: self.requests as u64,
             errors: self.errors as u64,
             client_errors: self.client_errors as u64,
             unreachable: self.unreachable as u64,
             in_flight_millis: self.in_flight_millis as u64,
             latency_buckets: self.buckets.iter().map(|count| *count as u64).collect(),
             latency_micros: self.latency_micros as u64,
-            ..CallTotals::default()
+            ..RequestTotals::default()
         }
     }
 
@@ -355,15 +355,15 @@ impl Totals {
     }
 
     /// Only the timed calls, as one method.
-    fn methods(&self) -> Vec<MethodCalls> {
-        let calls = self.buckets.iter().sum::<f64>() as u64;
-        let counts = vec![CallCount {
-            calls,
+    fn methods(&self) -> Vec<MethodRequests> {
+        let requests = self.buckets.iter().sum::<f64>() as u64;
+        let counts = vec![RequestCount {
+            requests,
             latency_micros: self.latency_micros as u64,
-            response_bytes: 100 * calls,
-            ..CallCount::default()
+            response_bytes: 100 * requests,
+            ..RequestCount::default()
         }];
-        Vec::from_iter((calls > 0).then(|| MethodCalls {
+        Vec::from_iter((requests > 0).then(|| MethodRequests {
             method: "other".to_owned(),
             counts,
         }))
@@ -380,7 +380,7 @@ impl Replica {
         &mut self,
         (service, group): (&str, &'static str),
         instances: &[&str],
-        calls: f64,
+        requests: f64,
         release: Release,
         is_timed: bool,
     ) {
@@ -388,10 +388,10 @@ impl Replica {
             .totals
             .entry((service.into(), group, String::new()))
             .or_default();
-        let numbers = totals.calls as usize..(totals.calls + calls + 1e-6) as usize;
-        totals.calls += calls + 1e-6;
-        totals.client_errors += calls * release.client_errors;
-        totals.in_flight_millis += calls * release.latency_ms + release.streams * 1e3;
+        let numbers = totals.requests as usize..(totals.requests + requests + 1e-6) as usize;
+        totals.requests += requests + 1e-6;
+        totals.client_errors += requests * release.client_errors;
+        totals.in_flight_millis += requests * release.latency_ms + release.streams * 1e3;
         for number in numbers.clone().filter(|_| is_timed) {
             let micros = release.latency_ms
                 * 1e3
@@ -417,12 +417,12 @@ impl Replica {
                 .clone()
                 .filter(|number| number % instances.len() == index)
             {
-                totals.errors += if is_dead || totals.calls < release.cold_failures {
+                totals.errors += if is_dead || totals.requests < release.cold_failures {
                     1.0
                 } else {
                     release.fails
                 };
-                totals.calls += 1.0;
+                totals.requests += 1.0;
             }
             failed += totals.errors.floor() - before;
         }

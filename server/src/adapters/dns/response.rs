@@ -50,10 +50,10 @@ struct Match {
 impl Response {
     pub fn outcome(&self) -> &'static str {
         match self.code {
-            ResponseCode::NoError if self.answers.is_empty() => "empty",
-            ResponseCode::NoError => "answered",
-            ResponseCode::NXDomain => "unknown",
-            ResponseCode::ServFail => "failed",
+            ResponseCode::NoError if self.answers.is_empty() => "nodata",
+            ResponseCode::NoError => "noerror",
+            ResponseCode::NXDomain => "nxdomain",
+            ResponseCode::ServFail => "servfail",
             _ => "refused",
         }
     }

@@ -320,7 +320,7 @@ fn caller_kind() -> CallerKind {
     let profile = CallerProfile {
         // A resolver uses an answer for its TTL, and the ack follows a moment later.
         confirms_within_seconds: 2 * TTL.as_secs() as u32,
-        is_silent: true,
+        lacks_load_reports: true,
         follows_only_weights: true,
         ..CallerProfile::default()
     };
@@ -328,6 +328,6 @@ fn caller_kind() -> CallerKind {
         name: "DNS".to_owned(),
         protocol: "dns",
         profile: Some(profile),
-        origin: Origin::AtOnce,
+        origin: Origin::Immediately,
     }
 }

@@ -39,7 +39,7 @@ impl Acks {
     pub(super) fn register(connected: &ConnectedCallers) -> Arc<Acks> {
         let profile = CallerProfile {
             confirms_within_seconds: CONFIRMS_WITHIN_SECONDS,
-            is_silent: true,
+            lacks_load_reports: true,
             follows_only_weights: true,
             ..CallerProfile::default()
         };
@@ -94,7 +94,7 @@ impl Acks {
     /// one.
     pub(super) fn expire(&self, connected: &ConnectedCallers, now: Duration, revision: u64) {
         let mut lists = self.lists.lock();
-        lists[Audience::PlainText as usize].limit_delay(now, revision);
+        lists[Audience::Plaintext as usize].limit_delay(now, revision);
         for callers in lists.iter_mut() {
             callers.expire(now);
         }

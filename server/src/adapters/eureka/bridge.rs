@@ -247,7 +247,7 @@ impl Bridge {
         Alarm {
             advice: "Repair it, or remove --eureka-bridge if all applications have moved"
                 .to_owned(),
-            ..replica_alarm(id, AlarmKind::EurekaBridgeFails, message)
+            ..replica_alarm(id, AlarmKind::EurekaBridgeFailing, message)
         }
     }
 

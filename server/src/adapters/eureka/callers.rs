@@ -39,8 +39,8 @@ const PENDING_MAX: usize = 64;
 pub(super) enum Audience {
     /// Clients that may read all services.
     Trusted,
-    /// Clients without TLS, which may read only the services that `--eureka-plain-text` names.
-    PlainText,
+    /// Clients without TLS, which may read only the services that `--eureka-plaintext` names.
+    Plaintext,
 }
 
 #[derive(Debug, Default)]

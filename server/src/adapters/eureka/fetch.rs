@@ -306,7 +306,7 @@ impl Feed {
     }
 
     fn may_read(&self, service: &ServiceName) -> bool {
-        self.audience == Audience::Trusted || any_matches(&self.settings.plain_text, service)
+        self.audience == Audience::Trusted || any_matches(&self.settings.plaintext, service)
     }
 }
 

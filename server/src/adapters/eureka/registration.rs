@@ -30,12 +30,12 @@ const DRAIN_REASON: &str = "its status was set by Eureka's API";
 
 /// Of two guessed routes, the one with the earlier time wins. This delay of several centuries is
 /// added to the time of a client without TLS, so that its guess loses against any client with TLS.
-const PLAIN_TEXT_LATER_MS: u64 = 1 << 44;
+const PLAINTEXT_LATER_MS: u64 = 1 << 44;
 
 #[derive(Debug)]
 pub(super) struct Registrar {
     pub(super) parts: Parts,
-    pub(super) plain_text: Vec<ServicePattern>,
+    pub(super) plaintext: Vec<ServicePattern>,
     pub(super) first_minute: Arc<FirstMinute>,
     pub(super) bridge: Option<Arc<Bridge>>,
 }
@@ -65,8 +65,8 @@ impl Registrar {
             id,
             original_id,
         };
-        if target.is_plain_text() && !any_matches(&self.plain_text, &target.service) {
-            return Err(target.denial("--eureka-plain-text does not name this service"));
+        if target.is_plaintext() && !any_matches(&self.plaintext, &target.service) {
+            return Err(target.denial("--eureka-plaintext does not name this service"));
         }
         Ok(target)
     }
@@ -246,7 +246,7 @@ impl Target<'_> {
         // A client with a certificate may replace an instance that registered without TLS.
         // Otherwise anybody could block an id by registering it first.
         if let Some(before) = before
-            && (self.client.identity().is_none() || !came_as_plain_text(before))
+            && (self.client.identity().is_none() || !came_as_plaintext(before))
         {
             self.check_owner(before)?;
         }
@@ -254,9 +254,9 @@ impl Target<'_> {
         // The registry removes an instance whose address another one registers. A client without
         // TLS must not be able to remove an instance with a certificate in that way.
         let takes_address = |other: &Arc<Instance>| {
-            *other.address() == command.instance.address && !came_as_plain_text(other)
+            *other.address() == command.instance.address && !came_as_plaintext(other)
         };
-        if self.is_plain_text()
+        if self.is_plaintext()
             && self
                 .parts()
                 .cluster
@@ -294,7 +294,7 @@ impl Target<'_> {
             .flat_map(|service| service.instances());
         let may_guess = self.registrar.first_minute.is_running(self.parts())
             && info.status == InstanceStatus::Up
-            && (!self.is_plain_text() || others.all(|other| came_as_plain_text(other)));
+            && (!self.is_plaintext() || others.all(|other| came_as_plaintext(other)));
 
         // The earlier of the two timestamps is taken as the start, because Spring sets
         // `lastDirtyTimestamp` to the present before it registers again.
@@ -302,12 +302,12 @@ impl Target<'_> {
             .into_iter()
             .filter(|at_ms| *at_ms > 0);
         let started_ms = times.min().map_or(wall_clock::now_ms(), i64::unsigned_abs);
-        let delay_ms = if self.is_plain_text() {
-            PLAIN_TEXT_LATER_MS
+        let delay_ms = if self.is_plaintext() {
+            PLAINTEXT_LATER_MS
         } else {
             0
         };
-        let since_ms = started_ms.min(PLAIN_TEXT_LATER_MS) + delay_ms;
+        let since_ms = started_ms.min(PLAINTEXT_LATER_MS) + delay_ms;
         may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
     }
 
@@ -368,7 +368,7 @@ impl Target<'_> {
     }
 
     fn check_owner(&self, instance: &Instance) -> Result<(), Status> {
-        if self.is_plain_text() && !came_as_plain_text(instance) {
+        if self.is_plaintext() && !came_as_plaintext(instance) {
             return Err(self.denial("the instance has registered with a certificate"));
         }
         if !is_of_eureka(instance) || mapping::original_id(instance) != self.original_id {
@@ -405,8 +405,8 @@ impl Target<'_> {
         &self.registrar.parts
     }
 
-    fn is_plain_text(&self) -> bool {
-        self.client.subject == Subject::EurekaPlainText
+    fn is_plaintext(&self) -> bool {
+        self.client.subject == Subject::EurekaPlaintext
     }
 
     fn denial(&self, reason: &str) -> Status {
@@ -429,7 +429,7 @@ fn is_down(status: InstanceStatus) -> bool {
     !matches!(status, InstanceStatus::Up | InstanceStatus::Starting)
 }
 
-fn came_as_plain_text(instance: &Instance) -> bool {
+fn came_as_plaintext(instance: &Instance) -> bool {
     instance.registered_by().as_str().is_empty()
         && instance.origin().is_none()
         && is_of_eureka(instance)

@@ -57,7 +57,7 @@ pub(crate) struct EurekaServer {
 struct Api {
     registrar: Registrar,
     trusted: Feed,
-    plain_text: Feed,
+    plaintext: Feed,
 }
 
 type Shared = State<Arc<Api>>;
@@ -112,14 +112,14 @@ impl EurekaServer {
         };
 
         let port = Port::Eureka {
-            allows_plain_text: !settings.plain_text.is_empty(),
+            allows_plaintext: !settings.plaintext.is_empty(),
         };
         let api = Api {
             trusted: feed(Audience::Trusted),
-            plain_text: feed(Audience::PlainText),
+            plaintext: feed(Audience::Plaintext),
             registrar: Registrar {
                 parts: parts.clone(),
-                plain_text: settings.plain_text,
+                plaintext: settings.plaintext,
                 first_minute,
                 bridge,
             },
@@ -228,7 +228,7 @@ impl Api {
         wanted: Wanted,
     ) -> Response {
         let feed = match client.subject {
-            Subject::EurekaPlainText => &self.plain_text,
+            Subject::EurekaPlaintext => &self.plaintext,
             _ => &self.trusted,
         };
         feed.respond(client, request, &wanted).await

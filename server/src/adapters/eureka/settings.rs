@@ -11,7 +11,7 @@ use crate::config::error::{ConfigError, invalid};
 #[derive(Clone, Debug, Default)]
 pub struct EurekaSettings {
     /// The services that clients without TLS may read and register.
-    pub plain_text: Vec<ServicePattern>,
+    pub plaintext: Vec<ServicePattern>,
     /// The services that are listed although no instance has registered by Eureka's API.
     pub export: Vec<ServicePattern>,
     /// The URL of the old Eureka server.
@@ -67,9 +67,9 @@ impl EurekaSettings {
             }
         };
 
-        if !self.plain_text.is_empty() {
-            require("--eureka-plain-text", "--eureka", has_port)?;
-            require("--eureka-plain-text", "--tls", has_tls)?;
+        if !self.plaintext.is_empty() {
+            require("--eureka-plaintext", "--eureka", has_port)?;
+            require("--eureka-plaintext", "--tls", has_tls)?;
         }
         if !self.export.is_empty() {
             require("--eureka-export", "--eureka", has_port)?;

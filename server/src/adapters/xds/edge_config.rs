@@ -36,8 +36,8 @@ pub struct EdgeConfig {
     pub response_timeouts: BTreeMap<String, Duration>,
     /// `keep_bucket_header`: whether callers on other machines may choose their bucket.
     pub keeps_bucket_header: bool,
-    /// `exports_calls`: whether its bootstrap exports the statistics of calls.
-    pub exports_calls: bool,
+    /// `exports_requests`: whether its bootstrap exports the statistics of calls.
+    pub exports_requests: bool,
     /// `no_methods`: whether these count all methods as one.
     pub has_no_methods: bool,
     /// `no_bodies`: whether the samples for a rollout have only headers.
@@ -104,7 +104,7 @@ impl EdgeConfig {
             has_group_names: is_set("trimtab.group_names")?,
             response_timeouts: timeouts.unwrap_or_default(),
             keeps_bucket_header: is_set("trimtab.keep_bucket_header")?,
-            exports_calls: is_set("trimtab.exports_calls")?,
+            exports_requests: is_set("trimtab.exports_requests")?,
             has_no_methods: is_set("trimtab.no_methods")?,
             has_no_bodies: is_set("trimtab.no_bodies")?,
             hosts: hosts.unwrap_or_default(),

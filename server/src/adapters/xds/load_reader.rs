@@ -25,7 +25,7 @@ pub(super) enum LoadReader {
 
 impl LoadReader {
     pub(super) fn new(client: &ClientInfo) -> LoadReader {
-        match (client.is_envoy(), client.edge.exports_calls) {
+        match (client.is_envoy(), client.edge.exports_requests) {
             (false, _) => LoadReader::Grpc,
             (true, false) => LoadReader::Envoy,
             (true, true) => LoadReader::OnlyInFlight,
@@ -53,7 +53,7 @@ impl LoadReader {
                     None => ("", ""),
                 };
                 if let Some(target) = find(region) {
-                    report.add_calls(&target, sub_zone, self.load(stats));
+                    report.add_requests(&target, sub_zone, self.load(stats));
                     report.add_in_flight(&target, stats.total_requests_in_progress);
                 }
             }
@@ -64,10 +64,10 @@ impl LoadReader {
 
     fn load(self, stats: &UpstreamLocalityStats) -> Load {
         let errors = stats.total_error_requests;
-        let calls = errors.saturating_add(stats.total_successful_requests);
+        let requests = errors.saturating_add(stats.total_successful_requests);
         let activity = Load {
             time_in_flight: time_in_flight(stats.total_requests_in_progress),
-            last_call_age: (calls > 0).then_some(Duration::ZERO),
+            last_request_age: (requests > 0).then_some(Duration::ZERO),
             ..Load::default()
         };
         if self == LoadReader::OnlyInFlight {
@@ -75,7 +75,7 @@ impl LoadReader {
         }
 
         Load {
-            calls,
+            requests,
             errors,
             ambiguous_errors: if self == LoadReader::Grpc { errors } else { 0 },
             ..activity

@@ -142,7 +142,7 @@ impl Reporter {
         let name = connection.own_id(&client.name);
         Ok(Reporter {
             reader: LoadReader::new(&client),
-            source: connection.source_of_calls(&client.part_of),
+            source: connection.source_of_requests(&client.part_of),
             connection: shared.callers.connect_reporter(id, name),
         })
     }

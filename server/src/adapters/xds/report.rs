@@ -5,25 +5,25 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trimtab_load::dependencies::Calls;
+use trimtab_load::dependencies::Requests;
 use trimtab_load::load::{Called, Load};
 use trimtab_load::samples::Sampled;
 use trimtab_load::table::Row;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use super::names::{self, Chosen};
-use crate::callers::connected::in_flight::CallsByGroup;
+use crate::callers::connected::in_flight::RequestsByGroup;
 use crate::callers::reports::totals::{Reported, Subject};
 use crate::callers::views::encoded_view::Published;
 
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) loads: HashMap<Subject, Reported>,
-    pub(super) in_flight: CallsByGroup,
+    pub(super) in_flight: RequestsByGroup,
     /// Only from a gateway: the calls by the host that has made them, and the called service.
-    pub(super) origins: HashMap<(IpAddr, ServiceName), Calls>,
+    pub(super) origins: HashMap<(IpAddr, ServiceName), Requests>,
 }
 
 /// The cluster and the locality of some calls.
@@ -94,7 +94,7 @@ impl Target {
 
 impl Report {
     /// Adds calls that reached a locality.
-    pub(super) fn add_calls(&mut self, target: &Target, sub_zone: &str, load: Load) {
+    pub(super) fn add_requests(&mut self, target: &Target, sub_zone: &str, load: Load) {
         self.add_to_instance(target, sub_zone, load);
         self.add_to_group(target, load);
     }
@@ -103,8 +103,8 @@ impl Report {
     pub(super) fn add_to_instance(&mut self, target: &Target, sub_zone: &str, load: Load) {
         if let Some((subject, counts_successes)) = target.instance(sub_zone) {
             let instance_load = Load {
-                calls: if counts_successes {
-                    load.calls
+                requests: if counts_successes {
+                    load.requests
                 } else {
                     load.faults()
                 },
@@ -122,7 +122,7 @@ impl Report {
         self.add(target.subject(Some(target.group.clone())), load);
         // After a fallback, the calls also count as unreachable for the group they were meant for.
         if target.routed.as_ref() != Some(&target.group) {
-            self.add_unreachable(target, load.calls);
+            self.add_unreachable(target, load.requests);
         }
     }
 
@@ -145,14 +145,14 @@ impl Report {
 
     /// Adds calls that no instance accepted. Calls by rule or by name count for the group that
     /// they named. Calls by weight count without a group, and as unreachable for their cluster.
-    pub(super) fn add_refused(&mut self, target: &Target, calls: u64) {
+    pub(super) fn add_refused(&mut self, target: &Target, requests: u64) {
         let mut subject = target.subject(None);
         if subject.is_by_name {
             subject.called.clone_from(&target.routed);
         } else {
-            self.add_unreachable(target, calls);
+            self.add_unreachable(target, requests);
         }
-        self.add(subject, Load::from_status(Status::NO_INSTANCE, calls));
+        self.add(subject, Load::from_status(Status::NO_INSTANCE, requests));
     }
 
     pub(super) fn add_row(&mut self, target: &Target, method: &str, row: Row) {
@@ -160,7 +160,7 @@ impl Report {
         if subject.is_by_name || row.status != Status::NO_INSTANCE {
             let Reported { load, table, .. } = self.loads.entry(subject).or_default();
             if row.set.is_some() {
-                load.sticky_calls = load.sticky_calls.saturating_add(row.sums.calls);
+                load.sticky_requests = load.sticky_requests.saturating_add(row.sums.requests);
             }
             table.add(method, row);
         }
@@ -179,13 +179,13 @@ impl Report {
         }
     }
 
-    pub(super) fn add_in_flight(&mut self, target: &Target, calls: u64) {
-        if calls > 0 {
+    pub(super) fn add_in_flight(&mut self, target: &Target, requests: u64) {
+        if requests > 0 {
             let sum = self
                 .in_flight
                 .entry((target.service().clone(), target.group.clone()))
                 .or_default();
-            *sum = sum.saturating_add(calls);
+            *sum = sum.saturating_add(requests);
         }
     }
 

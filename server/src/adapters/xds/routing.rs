@@ -126,7 +126,7 @@ impl Routing {
     fn with_clusters(mut self) -> Routing {
         let announced = self.announced.iter().map(|(name, _)| name);
         self.clusters = self
-            .clusters_with_calls()
+            .clusters_with_requests()
             .chain(announced)
             .cloned()
             .collect();
@@ -135,7 +135,7 @@ impl Routing {
 
     /// The clusters that can get calls. The buckets are not read, because they have the same
     /// clusters as the weights.
-    fn clusters_with_calls(&self) -> impl Iterator<Item = &String> {
+    fn clusters_with_requests(&self) -> impl Iterator<Item = &String> {
         self.rules
             .iter()
             .map(|(_, split)| split)
@@ -147,7 +147,7 @@ impl Routing {
 
     /// This routing, with the new clusters of `next` announced. `None` if `next` has none.
     pub(super) fn announcing(&self, next: &Routing) -> Option<Routing> {
-        let in_use: BTreeSet<&String> = self.clusters_with_calls().collect();
+        let in_use: BTreeSet<&String> = self.clusters_with_requests().collect();
         let announced: Split = next
             .clusters
             .iter()

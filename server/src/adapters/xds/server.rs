@@ -31,12 +31,12 @@ use trimtab_load::dependencies::Source;
 use trimtab_proto::xds::v1::ExportMetricsServiceRequest;
 use trimtab_tls::Identity;
 
-use super::call_stats::reader;
 use super::codec;
 use super::load_reports::LoadReports;
 use super::report::Report;
+use super::request_stats::reader;
 use super::session::{Session, SharedState};
-use crate::adapters::xds::call_stats::config::{GATEWAY, PART_OF_HEADER};
+use crate::adapters::xds::request_stats::config::{GATEWAY, PART_OF_HEADER};
 use crate::adapters::xds::snapshot_cache::SnapshotCache;
 use crate::api::Parts;
 use crate::auth::client_connection::ClientConnection;
@@ -246,32 +246,34 @@ impl Service {
         if client.is_gateway() && part_of == GATEWAY {
             self.count_origins(now, &report);
         } else {
-            shared
-                .reports
-                .count_dependencies(now, &client.source_of_calls(part_of), &report.loads);
+            shared.reports.count_dependencies(
+                now,
+                &client.source_of_requests(part_of),
+                &report.loads,
+            );
         }
 
         shared
             .reports
             .report(now, client.identity().map(Identity::as_str), report.loads);
-        shared.callers.set_long_calls(now, report.in_flight);
+        shared.callers.set_long_requests(now, report.in_flight);
     }
 
     /// Counts the calls of a gateway as dependencies of the releases on the calling hosts.
     fn count_origins(&self, now: Duration, report: &Report) {
         let mut origins = Vec::with_capacity(report.origins.len());
-        for ((host, service), calls) in &report.origins {
+        for ((host, service), requests) in &report.origins {
             let release = self.callers.release_at(*host);
             let source = Source {
                 is_verified: release.is_some(),
                 release,
             };
-            origins.push((source, service, *calls));
+            origins.push((source, service, *requests));
         }
 
         let dependencies = origins
             .iter()
-            .map(|(source, service, calls)| (source, *service, *calls));
+            .map(|(source, service, requests)| (source, *service, *requests));
         self.shared.reports.add_dependencies(now, dependencies);
     }
 

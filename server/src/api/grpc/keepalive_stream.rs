@@ -296,7 +296,7 @@ impl Session {
 
         // The certificate is listed under the first instance of the request. An end of 0 means that
         // no certificate is due for renewal.
-        let ends = request.served_certificate_ends;
+        let ends = request.served_certificate_expires_at;
         let served = match keys.get(first_key) {
             Some(key) if ends != 0 => Some((format!("{}/{}", key.service, key.instance), ends)),
             _ => None,
@@ -363,7 +363,7 @@ impl Session {
             } else {
                 None
             },
-            allow_plain_text: tls.is_some_and(|tls| tls.allow_plain_text),
+            allow_plaintext: tls.is_some_and(|tls| tls.allow_plaintext),
             cluster_id: self.parts.cluster.raft.cluster_id(),
             restored_from: self.parts.cluster.restored_from(),
             routes: self.new_routes(),

@@ -93,7 +93,7 @@ impl PeerService {
                 alarms: replica::local(&parts.monitor),
             }),
             Query::Clients(request) => {
-                Answer::Clients(clients::list_local(&parts.monitor, request.plain_text_only))
+                Answer::Clients(clients::list_local(&parts.monitor, request.plaintext_only))
             }
         })
     }

@@ -71,7 +71,7 @@ impl RegistrationService {
 
     fn registers_again(&self) -> RegistersAgain {
         let cluster = &self.parts.cluster;
-        if cluster.new_for().is_some() || cluster.registers_within().is_some() {
+        if cluster.warmup_remaining().is_some() || cluster.registers_within().is_some() {
             RegistersAgain::AfterLostData
         } else {
             RegistersAgain::AfterLostLease
@@ -105,7 +105,7 @@ fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
 }
 
 fn refused(status: Status) -> BatchResult {
-    BatchResult::Refused(RegisterError {
+    BatchResult::Rejected(RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),
     })

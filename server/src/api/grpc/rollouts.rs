@@ -5,7 +5,7 @@ use trimtab_proto::v1::rollouts_server::Rollouts;
 use trimtab_proto::v1::{
     GetRolloutRequest, GetRolloutResponse, InspectMetricsRequest, InspectMetricsResponse,
     InspectQueriesRequest, InspectQueriesResponse, ListRolloutsRequest, ListRolloutsResponse,
-    StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest, SteerRolloutResponse,
+    StartRolloutRequest, StartRolloutResponse, UpdateRolloutRequest, UpdateRolloutResponse,
 };
 
 use crate::api::Parts;
@@ -36,15 +36,15 @@ impl Rollouts for RolloutsService {
         Ok(Response::new(response.await?))
     }
 
-    async fn steer_rollout(
+    async fn update_rollout(
         &self,
-        request: Request<SteerRolloutRequest>,
-    ) -> Result<Response<SteerRolloutResponse>, Status> {
+        request: Request<UpdateRolloutRequest>,
+    ) -> Result<Response<UpdateRolloutResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
             .parts
             .operations
-            .steer_rollout(client, request.into_inner());
+            .update_rollout(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
 

@@ -82,7 +82,7 @@ impl Session {
         let replica = ReplicaInfo {
             replica: parts.cluster.id,
             cluster: parts.cluster.raft.cluster_id(),
-            new_for: parts.cluster.new_for(),
+            warmup_remaining: parts.cluster.warmup_remaining(),
             restored_from: parts.cluster.restored_from(),
             is_current,
         };

@@ -50,7 +50,7 @@ pub struct ReplicaInfo {
     pub replica: u64,
     pub cluster: u64,
     /// Time for which the registry still counts as new.
-    pub new_for: Option<Duration>,
+    pub warmup_remaining: Option<Duration>,
     /// The cluster whose snapshot this cluster was restored from; 0 for none.
     pub restored_from: u64,
     /// Whether the replica had all confirmed changes when the stream began.
@@ -75,7 +75,7 @@ pub struct WatchStream {
 #[derive(Debug)]
 struct WatchedService {
     subscription: Subscription,
-    takes_deltas: bool,
+    accepts_deltas: bool,
     /// The view that the caller had when it subscribed, until the first answer.
     known_view: Option<Subscribe>,
     /// The revision from which the next delta starts. `None` if the caller needs a whole view.
@@ -238,7 +238,7 @@ impl WatchStream {
             .add_use(|| format!("caller {}", chosen_name(&hello.name)));
         let caller_id = self.client.with_owner(hello.caller_id);
         let name = self.client.own_id(&hello.name);
-        self.source = self.client.source_of_calls(&hello.part_of);
+        self.source = self.client.source_of_requests(&hello.part_of);
 
         if hello.observer {
             self.connection = Some(self.callers.connect_observer());
@@ -257,7 +257,7 @@ impl WatchStream {
             replica_id: self.replica.replica,
             report_interval: Some(convert::duration(REPORT_INTERVAL)),
             cluster_id: self.replica.cluster,
-            new_for: self.replica.new_for.map(convert::duration),
+            warmup_remaining: self.replica.warmup_remaining.map(convert::duration),
             restored_from: self.replica.restored_from,
             is_current: self.replica.is_current,
         }))
@@ -287,7 +287,7 @@ impl WatchStream {
                 let subscription = self.views.subscribe(&service, &self.notifier);
                 let watched = WatchedService {
                     subscription,
-                    takes_deltas: request.takes_deltas,
+                    accepts_deltas: request.accepts_deltas,
                     known_view: Some(request),
                     sent_revision: None,
                     newest_revision: 0,
@@ -333,7 +333,7 @@ impl WatchStream {
             checked
                 .loads
                 .iter()
-                .map(|(subject, calls)| (subject, calls)),
+                .map(|(subject, requests)| (subject, requests)),
         );
         self.reports.report(now, identity, checked.loads);
         self.callers.set_in_flight(connection, checked.in_flight);
@@ -354,7 +354,7 @@ impl WatchStream {
         let group = called(&group_load.group).map_err(from_invalid)?;
         let latest = self.views.latest(&service);
 
-        let mut calls_in_flight = 0;
+        let mut requests_in_flight = 0;
         if self.services.contains_key(&service)
             && let Some(present) = latest.present()
             && group.as_ref().is_none_or(|group| latest.has_group(group))
@@ -362,14 +362,16 @@ impl WatchStream {
             let load = reports::convert::load(group_load).map_err(from_invalid)?;
             let subject = Subject::new(&present.view, group.clone()).by_rule(group_load.by_rule);
             checked.loads.push((subject, load));
-            calls_in_flight = group_load.in_flight;
+            requests_in_flight = group_load.in_flight;
         }
 
         // A group whose calls do not count is listed with 0, which clears its earlier number.
         if let Some(group) = group {
             // Calls to the name `GROUP.SERVICE` are in flight to the service that has the group.
             let service = latest.group_of().cloned().unwrap_or(service);
-            checked.in_flight.push(((service, group), calls_in_flight));
+            checked
+                .in_flight
+                .push(((service, group), requests_in_flight));
         }
         Ok(())
     }
@@ -404,7 +406,7 @@ impl WatchStream {
 impl WatchedService {
     /// Starts again after another subscribe request of the caller.
     fn restart(&mut self, request: Subscribe) {
-        self.takes_deltas = request.takes_deltas;
+        self.accepts_deltas = request.accepts_deltas;
         self.known_view = Some(request);
         self.sent_revision = None;
         self.subscription.notify();
@@ -457,7 +459,7 @@ impl WatchedService {
 
         let sent_revision = self.sent_revision.replace(revision);
         let delta = match sent_revision {
-            Some(sent_revision) if self.takes_deltas => present.delta_since(sent_revision),
+            Some(sent_revision) if self.accepts_deltas => present.delta_since(sent_revision),
             _ => None,
         };
         let frame = delta.unwrap_or_else(|| present.encoded().frame.clone());

@@ -78,7 +78,7 @@ pub(crate) struct Teardown {
     group: String,
     #[serde(default)]
     replaced_by: String,
-    quiet_ms: Option<u64>,
+    idle_for_ms: Option<u64>,
     end_streams_after_ms: Option<u64>,
     #[serde(default)]
     ignore_alarms: bool,
@@ -251,7 +251,7 @@ pub(crate) async fn teardown(
         service: change.service,
         group: change.body.group,
         expected_route_revision: change.body.expected_route_revision,
-        quiet: millis(change.body.quiet_ms),
+        idle_for: millis(change.body.idle_for_ms),
         options: change.options,
         end_streams_after: millis(change.body.end_streams_after_ms),
         replaced_by: change.body.replaced_by,

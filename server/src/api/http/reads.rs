@@ -85,7 +85,7 @@ pub(crate) async fn session(
         cluster_name: settings.cluster_name.clone(),
         links: settings.links.clone(),
         identity: client.proven()?.to_string(),
-        may_change: allows(&client.subject, Access::Deploy, client.is_expired()),
+        can_write: allows(&client.subject, Access::Deploy, client.is_expired()),
         services: services.iter().map(ToString::to_string).collect(),
         replica_id: parts.cluster.id,
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -8,8 +8,8 @@ use serde::Deserialize;
 use trimtab_proto::v1::get_rollout_request::Key;
 use trimtab_proto::v1::{
     GetRolloutRequest, GetRolloutResponse, GroupRef, ListRolloutsRequest, ListRolloutsResponse,
-    RolloutAction, RolloutPlan, StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest,
-    SteerRolloutResponse,
+    RolloutAction, RolloutPlan, StartRolloutRequest, StartRolloutResponse, UpdateRolloutRequest,
+    UpdateRolloutResponse,
 };
 use trimtab_registry::name::GroupName;
 
@@ -112,7 +112,7 @@ pub(crate) async fn start(
 pub(crate) async fn pause(
     State(parts): State<Parts>,
     change: Change<Steer>,
-) -> Answer<SteerRolloutResponse> {
+) -> Answer<UpdateRolloutResponse> {
     steer(&parts, RolloutAction::Pause, change, |body| Checked {
         expected_id: body.expected_id,
         group: body.group,
@@ -124,14 +124,14 @@ pub(crate) async fn pause(
 pub(crate) async fn resume(
     State(parts): State<Parts>,
     change: Change<Checked>,
-) -> Answer<SteerRolloutResponse> {
+) -> Answer<UpdateRolloutResponse> {
     steer(&parts, RolloutAction::Resume, change, |body| body).await
 }
 
 pub(crate) async fn promote(
     State(parts): State<Parts>,
     change: Change<Promote>,
-) -> Answer<SteerRolloutResponse> {
+) -> Answer<UpdateRolloutResponse> {
     let action = if change.body.all {
         RolloutAction::PromoteAll
     } else {
@@ -148,7 +148,7 @@ pub(crate) async fn promote(
 pub(crate) async fn abort(
     State(parts): State<Parts>,
     change: Change<Checked>,
-) -> Answer<SteerRolloutResponse> {
+) -> Answer<UpdateRolloutResponse> {
     steer(&parts, RolloutAction::Abort, change, |body| body).await
 }
 
@@ -157,7 +157,7 @@ async fn steer<T>(
     action: RolloutAction,
     change: Change<T>,
     conditions: fn(T) -> Checked,
-) -> Answer<SteerRolloutResponse> {
+) -> Answer<UpdateRolloutResponse> {
     let Checked {
         expected_id,
         group,
@@ -170,7 +170,7 @@ async fn steer<T>(
         .transpose()
         .map_err(from_invalid)?;
 
-    let request = SteerRolloutRequest {
+    let request = UpdateRolloutRequest {
         service: change.service,
         action: action.into(),
         expected_id,
@@ -182,7 +182,7 @@ async fn steer<T>(
     Ok(Json(
         parts
             .operations
-            .steer_rollout(change.client, request)
+            .update_rollout(change.client, request)
             .await?,
     ))
 }

@@ -40,7 +40,7 @@ impl ClientConnection {
             is_user: true,
             audit: self.audit.clone(),
             leaving: self.leaving.clone(),
-            ..ClientConnection::plain_text(self.address)
+            ..ClientConnection::plaintext(self.address)
         })
     }
 }

@@ -67,13 +67,13 @@ fn process_without_the_secret_of_a_caller_cannot_acknowledge_for_it() {
 fn calls_in_flight_of_caller_that_moved_count_once() {
     let mut cluster = ClusterAcks::default();
     assert!(cluster.is_idle(&catalog(), &v1()));
-    for (caller_id, calls) in [("w1", 3), ("w2", 1), ("w1", 2)] {
-        cluster.add_in_flight(CallsInFlight {
+    for (caller_id, requests) in [("w1", 3), ("w2", 1), ("w1", 2)] {
+        cluster.add_in_flight(RequestsInFlight {
             caller_id: caller_id.to_owned(),
             name: caller_id.to_owned(),
             service: catalog().to_string(),
             group: v1().to_string(),
-            calls,
+            requests,
         });
     }
     assert_eq!(cluster.in_flight(&catalog(), &v1()), [("w1", 3), ("w2", 1)]);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::CallsInFlight;
+use trimtab_proto::internal::v1::RequestsInFlight;
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::callers::connected::{Caller, ConnectedCallers, ConnectionId, NAMED_MAX, NO_SECRET};
@@ -11,14 +11,14 @@ use crate::callers::kind::CallerKind;
 use crate::sparse_map;
 
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
-pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
+pub type RequestsByGroup = HashMap<(ServiceName, GroupName), u64>;
 
-/// The caller id of the calls that [`ConnectedCallers::set_long_calls`] got. No real caller has it.
-pub const LONG_CALLS_ID: &str = "long calls";
+/// The caller id of the calls that [`ConnectedCallers::set_long_requests`] got. No real caller has it.
+pub const LONG_REQUESTS_ID: &str = "long calls";
 
 /// How long exported long calls count. Envoy exports each second, so this allows for one lost
 /// export.
-const LONG_CALLS_TTL: Duration = Duration::from_secs(3);
+const LONG_REQUESTS_TTL: Duration = Duration::from_secs(3);
 
 impl ConnectedCallers {
     /// A caller opened a stream of load reports. This stream does not count as a caller, because
@@ -36,17 +36,17 @@ impl ConnectedCallers {
     pub fn set_in_flight(
         &self,
         connection: ConnectionId,
-        calls: Vec<((ServiceName, GroupName), u64)>,
+        requests: Vec<((ServiceName, GroupName), u64)>,
     ) {
         let table = &mut *self.lock();
         let Some(caller) = table.callers.get_mut(&connection) else {
             return;
         };
 
-        for (group, calls) in calls {
+        for (group, requests) in requests {
             let key = (group.0.clone(), connection);
-            if calls > 0 {
-                caller.in_flight.insert(group, calls);
+            if requests > 0 {
+                caller.in_flight.insert(group, requests);
                 table.calling.insert(key);
             } else if caller.in_flight.remove(&group).is_some()
                 && !caller
@@ -61,39 +61,39 @@ impl ConnectedCallers {
     }
 
     /// Replaces the calls in flight of an xDS client.
-    pub fn replace_in_flight(&self, connection: ConnectionId, calls: CallsByGroup) {
+    pub fn replace_in_flight(&self, connection: ConnectionId, requests: RequestsByGroup) {
         let table = &mut *self.lock();
         if let Some(reporter) = table.reporters.get_mut(&connection) {
             let caller = |(service, _): &(ServiceName, GroupName)| (service.clone(), connection);
             for before in reporter.in_flight.keys().map(caller) {
                 table.calling.remove(&before);
             }
-            table.calling.extend(calls.keys().map(caller));
-            reporter.in_flight = calls;
+            table.calling.extend(requests.keys().map(caller));
+            reporter.in_flight = requests;
         }
     }
 
     /// Records the calls that were open at an Envoy for a second or more. The load reports of an
     /// Envoy miss the calls to a cluster or an endpoint that it has replaced.
-    pub fn set_long_calls(&self, now: Duration, calls: CallsByGroup) {
-        let services = &mut self.lock().long_calls;
+    pub fn set_long_requests(&self, now: Duration, requests: RequestsByGroup) {
+        let services = &mut self.lock().long_requests;
         services.retain(|_, groups| {
-            groups.retain(|_, (_, at)| now < *at + LONG_CALLS_TTL);
+            groups.retain(|_, (_, at)| now < *at + LONG_REQUESTS_TTL);
             !groups.is_empty()
         });
 
-        for ((service, group), calls) in calls {
+        for ((service, group), requests) in requests {
             services
                 .entry(service)
                 .or_default()
-                .insert(group, (calls, now));
+                .insert(group, (requests, now));
         }
     }
 
     /// Calls in flight to the groups of a service, by caller. A caller whose stream broke counts
     /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice. Beyond `NAMED_MAX`
     /// entries, each group has one entry without an id for all other callers.
-    pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<CallsInFlight> {
+    pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<RequestsInFlight> {
         let mut table = self.lock();
         table.forget_broken(now);
 
@@ -105,34 +105,34 @@ impl ConnectedCallers {
 
         let mut named = Vec::new();
         let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
-        let entry = |id: &str, name: &str, group: &GroupName, calls| CallsInFlight {
+        let entry = |id: &str, name: &str, group: &GroupName, requests| RequestsInFlight {
             caller_id: id.to_owned(),
             name: name.to_owned(),
             service: service.to_string(),
             group: group.to_string(),
-            calls,
+            requests,
         };
         for caller in callers.filter_map(|(_, connection)| table.caller(*connection)) {
             let groups = caller.in_flight.iter();
-            for ((_, group), calls) in
+            for ((_, group), requests) in
                 groups.filter(|((called_service, _), _)| called_service == service)
             {
                 if named.len() < NAMED_MAX {
-                    named.push(entry(&caller.id, &caller.name, group, *calls));
+                    named.push(entry(&caller.id, &caller.name, group, *requests));
                 } else {
                     let sum = others.entry(group).or_default();
-                    *sum = sum.saturating_add(*calls);
+                    *sum = sum.saturating_add(*requests);
                 }
             }
         }
 
-        for (group, (calls, at)) in table.long_calls.get(service).into_iter().flatten() {
-            if now < *at + LONG_CALLS_TTL {
-                named.push(entry(LONG_CALLS_ID, "an Envoy", group, *calls));
+        for (group, (requests, at)) in table.long_requests.get(service).into_iter().flatten() {
+            if now < *at + LONG_REQUESTS_TTL {
+                named.push(entry(LONG_REQUESTS_ID, "an Envoy", group, *requests));
             }
         }
-        for (group, calls) in others {
-            named.push(entry("", "other callers", group, calls));
+        for (group, requests) in others {
+            named.push(entry("", "other callers", group, requests));
         }
         named
     }
@@ -148,10 +148,10 @@ mod tests {
         let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let v1 = GroupName::parse("v1").expect("valid");
-        let calls = |now| -> Vec<(String, u64)> {
+        let requests = |now| -> Vec<(String, u64)> {
             let in_flight = callers.in_flight(now, &catalog).into_iter();
             in_flight
-                .map(|caller| (caller.caller_id, caller.calls))
+                .map(|caller| (caller.caller_id, caller.requests))
                 .collect()
         };
         let text = |text: &str| text.to_owned();
@@ -159,18 +159,18 @@ mod tests {
         let group = (catalog.clone(), v1.clone());
         callers.set_in_flight(client, vec![(group.clone(), 3)]);
         let third_party = callers.connect_reporter(text("edge#1"), text("edge"));
-        let by_group = CallsByGroup::from([(group, 2)]);
+        let by_group = RequestsByGroup::from([(group, 2)]);
         callers.replace_in_flight(third_party, by_group);
         assert_eq!(callers.count(), 1, "the reports are no watch of their own");
         let both = [(text("w1"), 3), (text("edge#1"), 2)];
-        assert_eq!(calls(Duration::ZERO), both);
-        callers.replace_in_flight(third_party, CallsByGroup::new());
-        assert_eq!(calls(Duration::ZERO), [(text("w1"), 3)]);
+        assert_eq!(requests(Duration::ZERO), both);
+        callers.replace_in_flight(third_party, RequestsByGroup::new());
+        assert_eq!(requests(Duration::ZERO), [(text("w1"), 3)]);
 
         let broke = Duration::from_secs(10);
         callers.broke(broke, client, None);
-        assert_eq!(calls(broke), [(text("w1"), 3)]);
-        assert_eq!(calls(broke + BACK_WITHIN), []);
+        assert_eq!(requests(broke), [(text("w1"), 3)]);
+        assert_eq!(requests(broke + BACK_WITHIN), []);
     }
 
     #[test]
@@ -182,7 +182,7 @@ mod tests {
         callers.set_in_flight(client, vec![(group("v1"), 3), (group("v2"), 2)]);
         callers.set_in_flight(client, vec![(group("v1"), 0)]);
         let in_flight = callers.in_flight(Duration::ZERO, &catalog).into_iter();
-        let in_flight: Vec<_> = in_flight.map(|load| (load.group, load.calls)).collect();
+        let in_flight: Vec<_> = in_flight.map(|load| (load.group, load.requests)).collect();
         assert_eq!(in_flight, [("v2".to_owned(), 2)]);
         callers.set_in_flight(client, vec![(group("v2"), 0)]);
         assert_eq!(callers.in_flight(Duration::ZERO, &catalog), []);
@@ -198,7 +198,7 @@ mod tests {
             callers.set_in_flight(client, vec![(group.clone(), 1)]);
         }
         let in_flight = callers.in_flight(Duration::ZERO, &catalog);
-        let calls: u64 = in_flight.iter().map(|load| load.calls).sum();
-        assert_eq!((in_flight.len(), calls), (NAMED_MAX + 1, 3_000));
+        let requests: u64 = in_flight.iter().map(|load| load.requests).sum();
+        assert_eq!((in_flight.len(), requests), (NAMED_MAX + 1, 3_000));
     }
 }

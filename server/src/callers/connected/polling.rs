@@ -94,13 +94,13 @@ impl ConnectedCallers {
                     profile: kind.profile,
                     service: service.to_string(),
                     revision: caller.revision,
-                    refusal: caller.refusal.unwrap_or_default().to_owned(),
+                    nack_message: caller.refusal.unwrap_or_default().to_owned(),
                     ..CallerAck::default()
                 });
             });
         }
 
-        acks.sort_unstable_by_key(|ack| (ack.refusal.is_empty(), ack.revision));
+        acks.sort_unstable_by_key(|ack| (ack.nack_message.is_empty(), ack.revision));
         for unnamed in acks.iter_mut().skip(NAMED_MAX) {
             unnamed.secret = process_key(&unnamed.caller_id, 0);
             unnamed.caller_id.clear();

@@ -83,11 +83,14 @@ fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
     let known = || callers.confirmations(at(0), &catalog).pop();
     callers.refuse(connection, &catalog, "not followed".to_owned());
     callers.subscribe(connection, catalog.clone());
-    assert_eq!(known().map(|caller| caller.refusal), Some(String::new()));
+    assert_eq!(
+        known().map(|caller| caller.nack_message),
+        Some(String::new())
+    );
     callers.confirm(connection, &catalog, 7);
     callers.refuse(connection, &catalog, "no such policy".to_owned());
     let refused = known().expect("followed");
-    assert_eq!(refused.refusal, "no such policy");
+    assert_eq!(refused.nack_message, "no such policy");
     assert_eq!(
         (refused.revision, refused.kind.as_str()),
         (7, "gRPC Go 1.80")
@@ -102,7 +105,10 @@ fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
         (1, 1, 1)
     );
     callers.confirm(connection, &catalog, 8);
-    assert_eq!(known().map(|caller| caller.refusal), Some(String::new()));
+    assert_eq!(
+        known().map(|caller| caller.nack_message),
+        Some(String::new())
+    );
 }
 
 #[test]

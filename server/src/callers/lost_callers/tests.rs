@@ -17,7 +17,7 @@ fn at(seconds: u64) -> Duration {
 
 fn counts(clients: u32, xds: u32) -> CallerCounts {
     let mut counts = CallerCounts::default();
-    counts.update(&catalog(), &Origin::AtOnce, |_| clients);
+    counts.update(&catalog(), &Origin::Immediately, |_| clients);
     counts.update(
         &catalog(),
         &Origin::WithBackoff("shop (gRPC Go 1.80)".into()),

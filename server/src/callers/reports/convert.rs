@@ -18,15 +18,15 @@ fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration
 }
 
 /// The time in flight that the calls in flight of one report stand for.
-pub(crate) fn time_in_flight(calls: u64) -> Duration {
-    REPORT_INTERVAL.saturating_mul(u32::try_from(calls).unwrap_or(u32::MAX))
+pub(crate) fn time_in_flight(requests: u64) -> Duration {
+    REPORT_INTERVAL.saturating_mul(u32::try_from(requests).unwrap_or(u32::MAX))
 }
 
 /// The calls to an instance in a report.
 pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
     Load {
-        calls: reported
-            .calls
+        requests: reported
+            .requests
             .max(reported.errors.saturating_add(reported.client_errors)),
         errors: reported.errors,
         client_errors: reported.client_errors,
@@ -46,22 +46,22 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
         )
     })?;
 
-    let errors = reported.errors.min(reported.calls);
+    let errors = reported.errors.min(reported.requests);
     // The extra report before an ack has only the calls in flight. It is no regular sample.
-    let is_sample = reported.last_call_age.is_some();
+    let is_sample = reported.last_request_age.is_some();
     let table = Table::from_messages(&reported.methods);
     let load = Load {
-        calls: reported.calls,
+        requests: reported.requests,
         errors,
-        fallback_calls: reported.fallback_calls,
-        fallback_errors: reported.fallback_errors.min(reported.fallback_calls),
+        fallback_requests: reported.fallback_requests,
+        fallback_errors: reported.fallback_errors.min(reported.fallback_requests),
         retried: reported.retried,
-        client_errors: reported.client_errors.min(reported.calls - errors),
+        client_errors: reported.client_errors.min(reported.requests - errors),
         unreachable: reported.unreachable,
         time_in_flight: time_in_flight(if is_sample { reported.in_flight } else { 0 }),
         latency_total: optional_duration(reported.latency_total).unwrap_or_default(),
         latencies,
-        last_call_age: optional_duration(reported.last_call_age),
+        last_request_age: optional_duration(reported.last_request_age),
         ..Load::default()
     };
 

@@ -125,7 +125,7 @@ impl Waits {
         self.0.retain(|_, group| {
             group.recent = std::mem::take(&mut group.current);
             group.long_poll_at.take_if(|at| *at + PERIOD < now);
-            group.recent.calls() > 0
+            group.recent.requests() > 0
         });
         !self.0.is_empty()
     }
@@ -163,7 +163,7 @@ impl Waits {
         let groups = self
             .0
             .values()
-            .filter(|group| group.recent.calls() >= ANSWERS_MIN);
+            .filter(|group| group.recent.requests() >= ANSWERS_MIN);
         groups
             .chain(self.baseline())
             .all(|group| group.long_poll_at.is_some())
@@ -171,7 +171,7 @@ impl Waits {
 
     /// The group with most answers.
     fn baseline(&self) -> Option<&Group> {
-        self.0.values().max_by_key(|group| group.recent.calls())
+        self.0.values().max_by_key(|group| group.recent.requests())
     }
 }
 
@@ -179,9 +179,9 @@ impl Waits {
 mod tests {
     use super::*;
 
-    fn answer(waits: &mut Waits, group: &str, calls: u32, millis: u64) -> GroupName {
+    fn answer(waits: &mut Waits, group: &str, requests: u32, millis: u64) -> GroupName {
         let (group, mut latencies) = (GroupName::parse(group).unwrap(), Latencies::default());
-        (0..calls).for_each(|_| latencies.count(Duration::from_millis(millis)));
+        (0..requests).for_each(|_| latencies.count(Duration::from_millis(millis)));
         waits.add_answers(Duration::ZERO, &group, &latencies);
         group
     }
@@ -189,8 +189,8 @@ mod tests {
     #[test]
     fn only_long_polls_of_all_releases_raise_the_limit() {
         let mut waits = Waits::default();
-        let [v1, v2] =
-            [("v1", 200), ("v2", 900)].map(|(group, calls)| answer(&mut waits, group, calls, 20));
+        let [v1, v2] = [("v1", 200), ("v2", 900)]
+            .map(|(group, requests)| answer(&mut waits, group, requests, 20));
         waits.add_waiting(Duration::ZERO, &v2);
         assert_eq!(waits.limit(), Some(5));
         waits.add_waiting(Duration::ZERO, &v1);

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use trimtab_load::dependencies::{Calls, Dependencies, Source};
+use trimtab_load::dependencies::{Dependencies, Requests, Source};
 use trimtab_load::load::{Called, Load};
 use trimtab_load::methods::Methods;
 use trimtab_load::samples::Samples;
@@ -136,7 +136,7 @@ impl Reports {
     ) {
         let mut loads: Vec<(Subject, Reported)> = loads
             .into_iter()
-            .map(|(subject, calls)| (subject, calls.into()))
+            .map(|(subject, requests)| (subject, requests.into()))
             .collect();
         // The instances of a drained group are expected to be unreachable, so such calls do not
         // count as unreachable.
@@ -190,24 +190,28 @@ impl Reports {
         source: &Source,
         loads: impl IntoIterator<Item = (&'a Subject, &'a Reported)>,
     ) {
-        let calls = loads
+        let requests = loads
             .into_iter()
             .filter(|(subject, _)| subject.instance.is_none())
             .map(|(subject, reported)| {
-                (source, &subject.service, Calls::from_load(&reported.load))
+                (
+                    source,
+                    &subject.service,
+                    Requests::from_load(&reported.load),
+                )
             });
-        self.add_dependencies(now, calls);
+        self.add_dependencies(now, requests);
     }
 
     /// Adds calls from releases to services. Each service must exist.
     pub(crate) fn add_dependencies<'a>(
         &self,
         now: Duration,
-        loads: impl Iterator<Item = (&'a Source, &'a ServiceName, Calls)>,
+        loads: impl Iterator<Item = (&'a Source, &'a ServiceName, Requests)>,
     ) {
         let mut dependencies = self.dependencies.lock();
-        for (source, service, calls) in loads {
-            dependencies.add(now, source, service, calls);
+        for (source, service, requests) in loads {
+            dependencies.add(now, source, service, requests);
         }
     }
 
@@ -377,7 +381,7 @@ impl Totals {
     fn add_to_instance(&mut self, now: Duration, instance: (Called, InstanceId), load: &Load) {
         if !self.instances.contains_key(&instance) {
             make_room(&mut self.instances, |series| {
-                (series.recent_errors(now), series.recent_calls(now))
+                (series.recent_errors(now), series.recent_requests(now))
             });
         }
         self.instances.entry(instance).or_default().add(now, load);

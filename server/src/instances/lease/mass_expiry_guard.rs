@@ -47,7 +47,7 @@ impl Tally {
         let leases = u64::from(self.leases);
         let by_replica = matches!(scope, Scope::Replica(_) | Scope::NoKeepaliveInTerm);
         self.silent >= settings.mass_expiry_min
-            && silent * 100 > leases * u64::from(settings.mass_expiry_share)
+            && silent * 100 > leases * u64::from(settings.mass_expiry_percent)
             && (!by_replica || silent * REPLICA_PART_OF_SERVICE >= u64::from(service.leases))
     }
 }

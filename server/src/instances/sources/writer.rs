@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 use trimtab_proto::v1::{
-    KnownService, RefusedInstance, ServiceInstances, SourceInstance, SourceServices, SyncResult,
+    KnownService, RejectedInstance, ServiceInstances, SourceInstance, SourceServices, SyncResult,
 };
 use trimtab_registry::command::{Command, SyncInstances, SyncedInstance};
 use trimtab_registry::instance::Instance;
@@ -94,7 +94,7 @@ impl SourceWriter {
             Ok(service) => service,
             Err(invalid) => {
                 let refuse = |wire| refused(&id_of(wire), &invalid);
-                result.refused = set.instances.iter().map(refuse).collect();
+                result.rejected = set.instances.iter().map(refuse).collect();
                 return Ok(result);
             }
         };
@@ -112,14 +112,14 @@ impl SourceWriter {
             .filter(is_from_other_cluster)
             .map(|known| convert::reported_service(known, at_ms));
 
-        let mut put = self.valid_instances(&service, set.instances, &mut result.refused);
+        let mut put = self.valid_instances(&service, set.instances, &mut result.rejected);
         if self.key.source.is_link() {
             for local in handle.registry().take_local_addresses(&service, &mut put) {
                 let reason = format!(
                     "an instance in this region has the address {}",
                     local.address
                 );
-                result.refused.push(refused(local.id.as_str(), &reason));
+                result.rejected.push(refused(local.id.as_str(), &reason));
             }
         }
 
@@ -166,7 +166,7 @@ impl SourceWriter {
         result.revision = revision.0;
         for (id, reason) in &rejections {
             result
-                .refused
+                .rejected
                 .push(refused(id.as_str(), advice::text(&reason.into())));
         }
         Ok(())
@@ -219,7 +219,7 @@ impl SourceWriter {
         &self,
         service: &ServiceName,
         instances: Vec<SourceInstance>,
-        invalid: &mut Vec<RefusedInstance>,
+        invalid: &mut Vec<RejectedInstance>,
     ) -> Vec<SyncedInstance> {
         let mut ids = BTreeSet::new();
         let mut check = |wire| {
@@ -252,8 +252,8 @@ fn id_of(wire: &SourceInstance) -> String {
     instance.map_or_else(String::new, |instance| instance.id.clone())
 }
 
-fn refused(id: &str, reason: impl ToString) -> RefusedInstance {
-    RefusedInstance {
+fn refused(id: &str, reason: impl ToString) -> RejectedInstance {
+    RejectedInstance {
         instance_id: id.to_owned(),
         reason: reason.to_string(),
     }

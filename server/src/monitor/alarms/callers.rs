@@ -11,7 +11,7 @@ use trimtab_registry::printable::quoted;
 use super::{action, alarm, since};
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::kind;
-use crate::monitor::callers_behind::{Behind, behind_for};
+use crate::monitor::lagging_callers::{Behind, lag};
 
 const NAMED_MAX: usize = 5;
 
@@ -37,20 +37,20 @@ pub(super) fn late(
 ) -> Option<Alarm> {
     let count = &callers.count;
     let late_for = count.lowest_behind.iter().filter_map(|(seconds, lowest)| {
-        behind_for(*lowest, changes).filter(|age| is_late(*age, *seconds))
+        lag(*lowest, changes).filter(|age| is_late(*age, *seconds))
     });
     let longest = late_for.max()?;
 
     let raised = if callers.behind.is_empty() {
         let behind = count.callers.saturating_sub(count.confirmed);
         let message = format!("{behind} of {} callers use an older route", count.callers);
-        without_names(service, AlarmKind::CallersBehind, message)
+        without_names(service, AlarmKind::CallersLagging, message)
     } else {
         let message = format!(
             "callers that use an older route: {}",
             names_of_late(callers.behind)
         );
-        alarm(AlarmKind::CallersBehind, message)
+        alarm(AlarmKind::CallersLagging, message)
     };
     Some(Alarm {
         since: since(now_ms, longest),
@@ -58,14 +58,14 @@ pub(super) fn late(
     })
 }
 
-fn is_late(behind_for: Duration, confirms_within_seconds: u32) -> bool {
-    behind_for >= ALARM_AFTER.max(Duration::from_secs(confirms_within_seconds.into()))
+fn is_late(lag: Duration, confirms_within_seconds: u32) -> bool {
+    lag >= ALARM_AFTER.max(Duration::from_secs(confirms_within_seconds.into()))
 }
 
 fn names_of_late(behind: &[Behind<'_>]) -> String {
-    let mut late = behind.iter().filter_map(|(caller, behind_for)| {
+    let mut late = behind.iter().filter_map(|(caller, lag)| {
         let seconds = kind::profile(caller).confirms_within_seconds;
-        let age = behind_for.filter(|age| is_late(*age, seconds))?;
+        let age = lag.filter(|age| is_late(*age, seconds))?;
         Some((&caller.name, age))
     });
 
@@ -94,7 +94,7 @@ pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Op
     Some(match callers.rejection {
         Some(first) => {
             let name = quoted(&format!("{} ({})", first.name, first.kind));
-            alarm(kind, format!("{message}; {name}: {:?}", first.refusal))
+            alarm(kind, format!("{message}; {name}: {:?}", first.nack_message))
         }
         None => without_names(service, kind, message),
     })

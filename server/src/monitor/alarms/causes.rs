@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trimtab_load::causes::{FailedCalls, LikelyCause, RecentChange, Trouble, Troubled};
+use trimtab_load::causes::{FailedRequests, LikelyCause, RecentChange, Trouble, Troubled};
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
@@ -60,7 +60,7 @@ fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
     // with calls from before its switch, and a dependency may have failed since.
     let is_split = service.route().weights.len() > 1;
     let has_own_cause = service.alarms.iter().any(|alarm| match alarm.kind() {
-        AlarmKind::ReleaseFails => is_split,
+        AlarmKind::ReleaseHighErrorRate => is_split,
         kind => kind == AlarmKind::ServiceDown,
     });
     Some(Trouble {
@@ -78,9 +78,9 @@ pub(in crate::monitor) fn is_trouble(alarm: &Alarm) -> bool {
             | AlarmKind::FailedOver
             | AlarmKind::TooFewInstances
             | AlarmKind::InstancesSuspect
-            | AlarmKind::CallsFail
-            | AlarmKind::ReleaseFails
-            | AlarmKind::InstanceFails
+            | AlarmKind::HighErrorRate
+            | AlarmKind::ReleaseHighErrorRate
+            | AlarmKind::InstanceHighErrorRate
     )
 }
 
@@ -89,7 +89,7 @@ impl Incidents {
     /// counts.
     pub(in crate::monitor) fn find<'a>(
         services: impl Iterator<Item = &'a DescribeResponse> + Clone,
-        failed_calls: &FailedCalls,
+        failed_requests: &FailedRequests,
         now_ms: u64,
     ) -> Self {
         let troubled = troubled(services.clone(), now_ms);
@@ -98,7 +98,7 @@ impl Incidents {
                 service
                     .alarms
                     .iter()
-                    .any(|alarm| alarm.kind() == AlarmKind::CallsFail)
+                    .any(|alarm| alarm.kind() == AlarmKind::HighErrorRate)
             })
             .map(|service| service.service.as_str())
             .collect();
@@ -107,7 +107,7 @@ impl Incidents {
         for (name, trouble) in &troubled {
             if failing.contains(name.as_str())
                 && !trouble.has_own_cause
-                && let Some(cause) = failed_calls.cause_of(name, trouble.errors, &troubled)
+                && let Some(cause) = failed_requests.cause_of(name, trouble.errors, &troubled)
             {
                 causes.insert(name.clone(), cause);
             }
@@ -116,7 +116,7 @@ impl Incidents {
     }
 
     /// Adds the incident to the alarms of a service. If the service only shows a symptom, its
-    /// `CallsFail` alarms name the cause. Otherwise its first alarm about calls or instances lists
+    /// `HighErrorRate` alarms name the cause. Otherwise its first alarm about calls or instances lists
     /// the affected services, and the recent changes of this service and of the affected ones.
     pub(in crate::monitor) fn explain(
         &self,
@@ -131,7 +131,10 @@ impl Incidents {
 
         if let Some(cause) = self.causes.get(name) {
             for alarm in &mut service.alarms {
-                if matches!(alarm.kind(), AlarmKind::CallsFail | AlarmKind::ReleaseFails) {
+                if matches!(
+                    alarm.kind(),
+                    AlarmKind::HighErrorRate | AlarmKind::ReleaseHighErrorRate
+                ) {
                     point_to(cause, alarm);
                 }
             }

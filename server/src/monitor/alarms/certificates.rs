@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use humantime::format_rfc3339_seconds;
 use trimtab_proto::v1::Action;
-use trimtab_proto::v1::{Alarm, AlarmKind, EndingCertificate, ReplicaStatus, Severity};
+use trimtab_proto::v1::{Alarm, AlarmKind, ExpiringCertificate, ReplicaStatus, Severity};
 use trimtab_tls::credentials::{self, CA_FILE};
 use trimtab_tls::{Role, RoleMapping};
 
@@ -43,9 +43,10 @@ pub(crate) fn highest_severity(monitor: &Monitor) -> Severity {
 pub(in crate::monitor) fn summary(highest: Severity) -> Option<Alarm> {
     let (kind, message) = match highest {
         Severity::Unspecified => return None,
-        Severity::Warning | Severity::Error => {
-            (AlarmKind::CertificateDue, "certificates must be replaced")
-        }
+        Severity::Warning | Severity::Error => (
+            AlarmKind::CertificateRenewalDue,
+            "certificates must be replaced",
+        ),
         Severity::Critical => (
             AlarmKind::CertificateExpiring,
             "certificates must be replaced now: they end within 7 days, or have ended",
@@ -63,7 +64,7 @@ fn kind_of_due(ends: u64, now: u64) -> AlarmKind {
     if ends < now.saturating_add(CRITICAL_SECONDS) {
         AlarmKind::CertificateExpiring
     } else {
-        AlarmKind::CertificateDue
+        AlarmKind::CertificateRenewalDue
     }
 }
 
@@ -145,35 +146,35 @@ pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm>
     if more > 0 {
         let message = format!("the certificates of {more} more identities end soon or have ended");
         alarms.push(Alarm {
-            action: command("trimtab auth callers"),
-            ..alarm(AlarmKind::CertificateDue, message)
+            action: command("trimtab auth clients"),
+            ..alarm(AlarmKind::CertificateRenewalDue, message)
         });
     }
 
     alarms.extend(different_cas(replicas));
-    alarms.extend(plain_text(replicas));
+    alarms.extend(plaintext(replicas));
     alarms
 }
 
-fn client_alarm(client: &EndingCertificate, now: u64) -> Alarm {
+fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
     let identity = &client.identity;
-    let ends = end(client.ends, now);
+    let ends = end(client.expires_at, now);
     let raise = |kind, message: String, advice: &str| Alarm {
         advice: advice.to_owned(),
         action: issue(identity),
         ..alarm(kind, message)
     };
 
-    if client.refused {
+    if client.rejected {
         let message =
             format!("{identity} is refused: its certificate {ends}, and the grace period is over");
         return raise(AlarmKind::CertificateExpiring, message, "Replace it");
     }
 
-    if client.ca_expires {
+    if client.ca_expires_first {
         let message = format!("{identity} uses a certificate whose CA {ends}");
         let advice = "Reissue it from the new CA before replicas stop trusting the old one";
-        return raise(kind_of_due(client.ends, now), message, advice);
+        return raise(kind_of_due(client.expires_at, now), message, advice);
     }
 
     if !client.served_by.is_empty() {
@@ -184,14 +185,14 @@ fn client_alarm(client: &EndingCertificate, now: u64) -> Alarm {
         let instance = &client.served_by;
         let message = format!("instance {instance} serves a certificate that {ends}{others}");
         let advice = "Reload or restart the program when its files are replaced";
-        return raise(kind_of_due(client.ends, now), message, advice);
+        return raise(kind_of_due(client.expires_at, now), message, advice);
     }
 
     let message = match client.connections {
         1 => format!("1 connection of {identity} uses a certificate that {ends}"),
         count => format!("{count} connections of {identity} use a certificate that {ends}"),
     };
-    raise(kind_of_due(client.ends, now), message, "Replace it")
+    raise(kind_of_due(client.expires_at, now), message, "Replace it")
 }
 
 /// The alarm if two replicas trust different CAs. A replica that still trusts an old CA accepts
@@ -212,12 +213,12 @@ fn different_cas(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     })
 }
 
-fn plain_text(replicas: &[ReplicaStatus]) -> Option<Alarm> {
-    let open = || replicas.iter().filter(|replica| replica.accepts_plain_text);
+fn plaintext(replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    let open = || replicas.iter().filter(|replica| replica.accepts_plaintext);
     let (advice, next) = match open().next()?.certificates {
         Some(_) => (
             "To see which clients use them",
-            "trimtab auth callers --plain-text",
+            "trimtab auth clients --plaintext",
         ),
         None => ("To make certificates", "trimtab cert cluster HOST..."),
     };
@@ -230,7 +231,7 @@ fn plain_text(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     Some(Alarm {
         advice: advice.to_owned(),
         action: command(next),
-        ..alarm(AlarmKind::PlainText, message)
+        ..alarm(AlarmKind::Plaintext, message)
     })
 }
 
@@ -272,11 +273,11 @@ mod tests {
     fn replica(id: u64, clients: &[(&str, u64, u32)]) -> ReplicaStatus {
         let clients = clients
             .iter()
-            .map(|(identity, ends, connections)| EndingCertificate {
+            .map(|(identity, ends, connections)| ExpiringCertificate {
                 identity: (*identity).to_owned(),
-                ends: *ends,
+                expires_at: *ends,
                 connections: *connections,
-                ..EndingCertificate::default()
+                ..ExpiringCertificate::default()
             });
         ReplicaStatus {
             id,
@@ -316,10 +317,10 @@ mod tests {
 
     #[test]
     fn alarm_stays_critical_when_the_client_is_refused() {
-        let client = EndingCertificate {
-            ends: NOW - DAY,
-            refused: true,
-            ..EndingCertificate::default()
+        let client = ExpiringCertificate {
+            expires_at: NOW - DAY,
+            rejected: true,
+            ..ExpiringCertificate::default()
         };
         assert_eq!(client_alarm(&client, NOW).severity(), Severity::Critical);
     }
@@ -358,7 +359,7 @@ mod tests {
     #[test]
     fn replicas_without_tls_are_named_with_the_next_command() {
         let open = |replica| ReplicaStatus {
-            accepts_plain_text: true,
+            accepts_plaintext: true,
             ..replica
         };
         let moving = alarms_of(&[open(replica(1, &[])), open(replica(3, &[]))], NOW);

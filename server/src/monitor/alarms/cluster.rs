@@ -27,7 +27,7 @@ pub(in crate::monitor) fn alarms(
     alarms.extend(no_leader(consensus, replicas));
     for replica in replicas {
         alarms.extend(out_of_service(replica).or_else(|| behind(replica, replicas, now_ms)));
-        alarms.extend(audit_fails(replica));
+        alarms.extend(audit_log_failing(replica));
         alarms.extend(disk_low(replica));
         alarms.extend(connections_low(replica));
         alarms.extend(broken_links(replica, replicas));
@@ -98,7 +98,7 @@ fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
 
 fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> Option<Alarm> {
     let id = replica.id;
-    let raise = |message| replica_alarm(id, AlarmKind::ReplicaBehind, message);
+    let raise = |message| replica_alarm(id, AlarmKind::ReplicaLagging, message);
 
     let reports_it = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
     if let Some(leader) = replicas.iter().find(reports_it) {
@@ -125,13 +125,13 @@ fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> O
     (lag > LAG_ALARM_ENTRIES).then(|| raise(format!("replica {id} is {lag} entries behind")))
 }
 
-fn audit_fails(replica: &ReplicaStatus) -> Option<Alarm> {
+fn audit_log_failing(replica: &ReplicaStatus) -> Option<Alarm> {
     let id = replica.id;
-    let problem = &replica.audit_problem;
+    let problem = &replica.audit_error;
     (!problem.is_empty()).then(|| {
         let message =
             format!("replica {id} cannot write its audit file, and changes continue: {problem}");
-        replica_alarm(id, AlarmKind::AuditFails, message)
+        replica_alarm(id, AlarmKind::AuditLogFailing, message)
     })
 }
 
@@ -171,7 +171,7 @@ fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<A
             .any(|other| other.id == **id && other.reachable)
     };
     let silent: Vec<String> = replica
-        .unanswered_by
+        .unresponsive_peers
         .iter()
         .filter(answers)
         .map(ToString::to_string)
@@ -285,8 +285,8 @@ mod tests {
 
     #[test]
     fn replica_that_does_not_reach_the_others_is_named() {
-        let replica = |id, unanswered_by: &[u64]| ReplicaStatus {
-            unanswered_by: unanswered_by.to_vec(),
+        let replica = |id, unresponsive_peers: &[u64]| ReplicaStatus {
+            unresponsive_peers: unresponsive_peers.to_vec(),
             address: format!("registry-{id}:7070"),
             ..healthy(id)
         };

@@ -43,6 +43,6 @@ pub(in crate::monitor) fn broken(
             "See that `trimtab link` runs, and read its log. If the link is not needed any more"
                 .to_owned(),
         action: action(Verb::DenySource, service, link.as_str()),
-        ..alarm(AlarmKind::FailoverBroken, message)
+        ..alarm(AlarmKind::FailoverUnavailable, message)
     })
 }

@@ -40,7 +40,7 @@ pub(crate) fn member_alarm(own: u64, member: &OtherMember) -> Alarm {
              To return to the other one: stop replica {own}, move its data directory away, start \
              it again, and run `trimtab cluster readmit {receiver} --endpoints {address}`"
         ),
-        ..replica_alarm(own, AlarmKind::OtherCluster, message)
+        ..replica_alarm(own, AlarmKind::ClusterIdMismatch, message)
     }
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn peer_alarm(own: u64, own_cluster: u64, peer: &OtherPeer) -> Alarm 
             "Keep one cluster. Stop the replicas of the other, start them with empty data \
              directories, and add them with `trimtab cluster add`. If {address} is no peer any more, take it out of the settings of replica {own}"
         ),
-        ..replica_alarm(own, AlarmKind::OtherCluster, message)
+        ..replica_alarm(own, AlarmKind::ClusterIdMismatch, message)
     }
 }
 
@@ -74,6 +74,6 @@ fn request_alarm(own: u64, request: &OtherRequest) -> Alarm {
             "If that cluster still runs, replica {own} may belong there: stop it, move its data \
              directory away, and start it with --join and the address of a running member"
         ),
-        ..replica_alarm(own, AlarmKind::OtherCluster, message)
+        ..replica_alarm(own, AlarmKind::ClusterIdMismatch, message)
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn answer(
         } else {
             Severity::Unspecified.into()
         },
-        silent_sources: statuses(monitor, sources::is_silent),
+        stale_sources: statuses(monitor, sources::is_silent),
     }
 }
 
@@ -41,7 +41,7 @@ pub(crate) async fn collect(
     let mut merged = answer(monitor, services, with_certificates);
     for answer in answers.into_iter().filter_map(|(_, answer)| answer) {
         merged.mass_expiries.extend(answer.mass_expiries);
-        merged.silent_sources.extend(answer.silent_sources);
+        merged.stale_sources.extend(answer.stale_sources);
         merged.certificate_severity = merged.certificate_severity.max(answer.certificate_severity);
     }
     merged

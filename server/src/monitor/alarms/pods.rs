@@ -22,11 +22,12 @@ pub(super) fn adjust(
 ) {
     // A gateway stays a caller of a service that was deleted. Without instances and calls, such a
     // service is not reported as down, because no call fails.
-    let is_deleted = view.instances.is_empty() && load.groups.values().all(|load| load.calls == 0);
+    let is_deleted =
+        view.instances.is_empty() && load.groups.values().all(|load| load.requests == 0);
     for existing in alarms.iter_mut() {
         match existing.kind() {
             AlarmKind::ServiceDown if is_deleted => *existing = without_pods(view),
-            AlarmKind::CallsFail if stored.updated_groups.contains(&existing.group) => {
+            AlarmKind::HighErrorRate if stored.updated_groups.contains(&existing.group) => {
                 advise_undo(existing, view)
             }
             AlarmKind::GroupDown => advise_revert(existing, view),

@@ -27,7 +27,7 @@ pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     alarms.extend(overloaded(monitor));
     alarms.extend(disk_slow(monitor));
     alarms.extend(monitor.instances.imported.lock().alarm.clone());
-    alarms.extend(webhook_fails(monitor));
+    alarms.extend(webhook_failing(monitor));
     alarms.extend(tasks_fail(monitor));
     alarms.extend(certificates::file_alarms(monitor));
     alarms
@@ -120,7 +120,7 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     })
 }
 
-fn webhook_fails(monitor: &Monitor) -> Option<Alarm> {
+fn webhook_failing(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     let error = monitor.webhook.as_ref()?.failure()?;
 
@@ -128,7 +128,7 @@ fn webhook_fails(monitor: &Monitor) -> Option<Alarm> {
     Some(Alarm {
         advice: "Repair the receiver or the settings, and send a test event".to_owned(),
         action: command("trimtab cluster test-webhook"),
-        ..replica_alarm(id, AlarmKind::WebhookFails, message)
+        ..replica_alarm(id, AlarmKind::WebhookFailing, message)
     })
 }
 
@@ -145,7 +145,7 @@ fn tasks_fail(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
             );
             Alarm {
                 advice: "Please report this, with the log of that replica".to_owned(),
-                ..replica_alarm(id, AlarmKind::TaskFails, message)
+                ..replica_alarm(id, AlarmKind::TaskFailing, message)
             }
         })
 }
@@ -156,7 +156,7 @@ fn overloaded(monitor: &Monitor) -> Option<Alarm> {
         let message = format!("replica {id} is near its memory limit, and refuses new callers");
         Alarm {
             advice: "Give it more memory, or add replicas. To see its clients".to_owned(),
-            action: command("trimtab auth callers"),
+            action: command("trimtab auth clients"),
             ..replica_alarm(id, AlarmKind::Overloaded, message)
         }
     })
@@ -173,7 +173,7 @@ pub(super) fn near_quota(snapshot_bytes: u64) -> Option<Alarm> {
         );
         Alarm {
             advice: "Remove unused services".to_owned(),
-            action: command("trimtab forget --unused 30d"),
+            action: command("trimtab forget --unused-for 30d"),
             ..alarm(AlarmKind::SizeQuota, message)
         }
     })
@@ -187,6 +187,6 @@ mod tests {
     fn size_alarm_comes_at_80_percent() {
         assert_eq!(near_quota(QUOTA_BYTES / 100 * 79), None);
         let raised = near_quota(QUOTA_BYTES / 100 * 81).expect("an alarm");
-        assert_eq!(raised.action, command("trimtab forget --unused 30d"));
+        assert_eq!(raised.action, command("trimtab forget --unused-for 30d"));
     }
 }

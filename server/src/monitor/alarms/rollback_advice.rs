@@ -1,6 +1,6 @@
 //! Removes the advice to roll back where the registry knows better (pure).
 
-use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, CanaryAnalysis, SignalAnswer};
+use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, CanaryAnalysis, SignalVerdict};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::notice::Verb;
 
@@ -60,8 +60,8 @@ pub(super) fn correct(alarm: &mut Alarm, service: &ServiceName, stored: &StoredS
 /// Whether the group is the canary of a live rollout whose plan changes a signal of this alarm.
 fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
     let signals: &[&str] = match kind {
-        AlarmKind::ReleaseFails => &["failures", "successes"],
-        AlarmKind::ReleaseSlow => &["latency"],
+        AlarmKind::ReleaseHighErrorRate => &["error-rate", "success-rate"],
+        AlarmKind::ReleaseHighLatency => &["latency"],
         _ => &[],
     };
     let is_live = stored.rollout_alarms.is_some();
@@ -88,5 +88,5 @@ fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {
         .iter()
         .filter(|signal| signal.name != "service");
     !verdict.control_problem.is_empty()
-        && of_canary.all(|signal| signal.answer() != SignalAnswer::Worse)
+        && of_canary.all(|signal| signal.verdict() != SignalVerdict::Fail)
 }

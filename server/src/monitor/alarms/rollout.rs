@@ -105,8 +105,8 @@ pub(in crate::monitor) fn bypass(rollout: &Rollout, service: &Service) -> Option
     })
 }
 
-/// Whether a live rollout says the same by its own rule. `release_fails` and `release_slow` stay,
+/// Whether a live rollout says the same by its own rule. `release_high_error_rate` and `release_high_latency` stay,
 /// because a rollout may be unable to act, and it waits some minutes for a slow canary.
 pub(super) fn is_replaced_by_rollout(alarm: &Alarm) -> bool {
-    alarm.kind() == AlarmKind::ShareMissed
+    alarm.kind() == AlarmKind::TrafficSplitMismatch
 }

@@ -8,7 +8,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::callers::{self, CallerFacts};
 use super::{
-    action, address_conflicts, calls, instances, mass_expiry, recovered_split, rollback_advice,
+    action, address_conflicts, instances, mass_expiry, recovered_split, requests, rollback_advice,
     rollout, route, sources,
 };
 use crate::monitor::service_details::ServiceDetails;
@@ -31,7 +31,7 @@ pub(in crate::monitor) fn alarms(
     let mut alarms = if is_gone {
         Vec::new()
     } else {
-        let has_successes = load.groups.values().any(|load| load.calls > load.errors);
+        let has_successes = load.groups.values().any(|load| load.requests > load.errors);
         route::alarms(view, has_successes)
     };
 
@@ -41,15 +41,15 @@ pub(in crate::monitor) fn alarms(
     let is_settled = follows_route && details.settles_within.is_zero();
 
     add_uncertain_route(&mut alarms, view, stored);
-    add_failing_calls(&mut alarms, view, load, details, is_settled);
+    add_failing_requests(&mut alarms, view, load, details, is_settled);
     add_registration_problems(&mut alarms, details);
     if is_settled {
-        alarms.extend(calls::shares(view, load));
+        alarms.extend(requests::shares(view, load));
     }
     add_lost_instances(&mut alarms, view, groups, details);
 
     adapt_to_rollout(&mut alarms, view, stored);
-    adapt_to_failing_calls(&mut alarms, view, groups);
+    adapt_to_failing_requests(&mut alarms, view, groups);
     if stored.has_sources {
         super::pods::adjust(&mut alarms, view, load, stored);
     }
@@ -80,7 +80,7 @@ fn add_uncertain_route(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &Sto
 }
 
 /// Adds the alarms that follow from the reported calls.
-fn add_failing_calls(
+fn add_failing_requests(
     alarms: &mut Vec<Alarm>,
     view: &ServiceView,
     load: &ServiceLoad,
@@ -91,11 +91,11 @@ fn add_failing_calls(
         .iter()
         .any(|alarm| alarm.kind() == AlarmKind::ServiceDown);
 
-    let findings = details.calls.evidence(view, load, is_settled).findings();
+    let findings = details.requests.evidence(view, load, is_settled).findings();
     for finding in findings {
-        let alarm = calls::from_finding(&view.service, finding);
-        // `ServiceDown` already says that all calls fail, and why, so it replaces `CallsFail`.
-        if !is_down || alarm.kind() != AlarmKind::CallsFail {
+        let alarm = requests::from_finding(&view.service, finding);
+        // `ServiceDown` already says that all calls fail, and why, so it replaces `HighErrorRate`.
+        if !is_down || alarm.kind() != AlarmKind::HighErrorRate {
             alarms.push(alarm);
         }
     }
@@ -133,10 +133,10 @@ fn add_lost_instances(
 }
 
 /// Corrects the other alarms of a service whose calls fail.
-fn adapt_to_failing_calls(alarms: &mut Vec<Alarm>, view: &ServiceView, groups: &[GroupStatus]) {
+fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups: &[GroupStatus]) {
     let Some(failing) = alarms
         .iter()
-        .find(|alarm| alarm.kind() == AlarmKind::CallsFail)
+        .find(|alarm| alarm.kind() == AlarmKind::HighErrorRate)
     else {
         return;
     };
@@ -145,7 +145,8 @@ fn adapt_to_failing_calls(alarms: &mut Vec<Alarm>, view: &ServiceView, groups: &
     // alarm with the advice to roll it back is enough.
     if let Some(advised) = failing.action.clone() {
         alarms.retain(|alarm| {
-            alarm.kind() != AlarmKind::ReleaseFails || alarm.action.as_ref() != Some(&advised)
+            alarm.kind() != AlarmKind::ReleaseHighErrorRate
+                || alarm.action.as_ref() != Some(&advised)
         });
     }
 

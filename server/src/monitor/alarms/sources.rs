@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
+use trimtab_proto::v1::{Alarm, AlarmKind, SourceStatus, StaleNamespace};
 use trimtab_registry::notice::Verb;
 use trimtab_registry::plural::counted;
 use trimtab_registry::printable::quoted;
@@ -16,7 +16,7 @@ use super::{action, alarm, command, since};
 const SILENT_AFTER: Duration = Duration::from_secs(30);
 
 pub(in crate::monitor) fn is_silent(source: &SourceStatus) -> bool {
-    source.silent_for() >= Some(SILENT_AFTER) || silent(source, 0).next().is_some()
+    source.stale_for() >= Some(SILENT_AFTER) || silent(source, 0).next().is_some()
 }
 
 /// Whether a source is a link. A silent link gets no alarm here, because each service that allows
@@ -31,7 +31,7 @@ pub(in crate::monitor) fn silent(
     now_ms: u64,
 ) -> impl Iterator<Item = Alarm> {
     let namespace_alarms = source
-        .silent_namespaces
+        .stale_namespaces
         .iter()
         .filter_map(move |namespace| namespace_alarm(&source.name, namespace, now_ms));
     source_alarm(source, now_ms)
@@ -39,8 +39,8 @@ pub(in crate::monitor) fn silent(
         .chain(namespace_alarms)
 }
 
-fn namespace_alarm(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Option<Alarm> {
-    let SilentNamespace {
+fn namespace_alarm(source: &str, namespace: &StaleNamespace, now_ms: u64) -> Option<Alarm> {
+    let StaleNamespace {
         name,
         instances,
         problem,
@@ -49,7 +49,7 @@ fn namespace_alarm(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Op
 
     // A namespace that cannot be read has the time since its problem began. A namespace that is not
     // watched has no such time, and gets its alarm at once.
-    let time = namespace.silent_for();
+    let time = namespace.stale_for();
     let (cause, advice) = match time {
         Some(time) if time < SILENT_AFTER => return None,
         Some(_) => (
@@ -71,7 +71,7 @@ fn namespace_alarm(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Op
         advice: advice.to_owned(),
         action: command(format!("trimtab source remove {source}/{name}")),
         since: time.and_then(|time| since(now_ms, time)),
-        ..alarm(AlarmKind::SourceSilent, message)
+        ..alarm(AlarmKind::SourceStale, message)
     })
 }
 
@@ -80,7 +80,7 @@ fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
         return None;
     }
 
-    let time = source.silent_for().filter(|time| *time >= SILENT_AFTER)?;
+    let time = source.stale_for().filter(|time| *time >= SILENT_AFTER)?;
     let SourceStatus {
         name, instances, ..
     } = source;
@@ -95,7 +95,7 @@ fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
             advice: "Start its sync. If the source is gone for good".to_owned(),
             action: command(format!("trimtab source remove {name}")),
             ..alarm(
-                AlarmKind::SourceSilent,
+                AlarmKind::SourceStale,
                 format!("source {name} has been silent for {seconds} s"),
             )
         },
@@ -103,7 +103,7 @@ fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
             advice: "For the whole reason".to_owned(),
             action: command("trimtab source list"),
             ..alarm(
-                AlarmKind::SourceSilent,
+                AlarmKind::SourceStale,
                 format!(
                     "source {name} has not known its instances for {seconds} s: {}",
                     quoted(problem)
@@ -137,7 +137,7 @@ pub(in crate::monitor) fn service_alarms(
             alarms.extend(source_alarm(source, now_ms));
         }
 
-        let namespaces = source.silent_namespaces.iter().filter(|namespace| {
+        let namespaces = source.stale_namespaces.iter().filter(|namespace| {
             origins().any(|origin| origin.from.namespace.as_str() == namespace.name)
         });
         alarms.extend(
@@ -171,7 +171,7 @@ mod tests {
             let source = SourceStatus {
                 name: "prod".into(),
                 instances: 4,
-                silent_for: Some(convert::duration(Duration::from_secs(seconds))),
+                stale_for: Some(convert::duration(Duration::from_secs(seconds))),
                 problem: problem.into(),
                 ..SourceStatus::default()
             };

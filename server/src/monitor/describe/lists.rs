@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::calls::Outcome;
 use trimtab_proto::internal::v1::CallerAck;
+use trimtab_proto::requests::Outcome;
 use trimtab_proto::v1::{DescribeResponse, InstanceDetail, ThirdPartyCaller};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::name::ServiceName;
@@ -15,7 +15,7 @@ use super::Facts;
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::convert;
 use crate::monitor::service_details::ServiceDetails;
-use crate::monitor::{callers_behind, unsupported_settings};
+use crate::monitor::{lagging_callers, unsupported_settings};
 
 const THIRD_PARTY_CALLERS_MAX: usize = 100;
 const STATUSES_MAX: usize = 10;
@@ -31,8 +31,8 @@ pub(in crate::monitor) fn add(
     let load = facts.load.of(&view.service);
     for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
         let in_flight = facts.callers.in_flight(&view.service, group);
-        let calls = in_flight.iter().map(|(_, calls)| *calls);
-        status.in_flight = calls.fold(0, u64::saturating_add);
+        let requests = in_flight.iter().map(|(_, requests)| *requests);
+        status.in_flight = requests.fold(0, u64::saturating_add);
         if let Some(table) = load.tables.get(&Some(group.clone())) {
             status.statuses = table.statuses(|outcome| outcome != Outcome::Success);
             status.statuses.truncate(STATUSES_MAX);
@@ -49,8 +49,8 @@ pub(in crate::monitor) fn add(
         .unreachable_replicas
         .clone_from(&facts.acks.unreachable);
 
-    let behind = callers_behind::list(&facts.acks, &details.stored.changes);
-    described.callers_behind = callers_behind::messages(&behind);
+    let behind = lagging_callers::list(&facts.acks, &details.stored.changes);
+    described.lagging_callers = lagging_callers::messages(&behind);
 
     let third_party = third_party_callers(&view.service, &facts.callers);
     described.third_party_callers_total = third_party.len() as u32;
@@ -73,7 +73,7 @@ pub(super) fn third_party_callers<'a>(
     callers.sort_by_key(|caller| {
         (
             !is_named(caller),
-            caller.refusal.is_empty(),
+            caller.nack_message.is_empty(),
             caller.revision,
         )
     });
@@ -88,7 +88,7 @@ fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
         name: caller.name.clone(),
         replica_id: caller.replica,
         revision: caller.revision,
-        refusal: caller.refusal.clone(),
+        nack_message: caller.nack_message.clone(),
         profile: caller.profile,
     }
 }
@@ -146,14 +146,14 @@ mod tests {
         described
     }
 
-    fn caller(id: &str, kind: &str, revision: u64, refusal: &str) -> CallerAck {
+    fn caller(id: &str, kind: &str, revision: u64, nack_message: &str) -> CallerAck {
         CallerAck {
             caller_id: id.to_owned(),
             name: format!("web-{id}"),
             replica: 1,
             kind: kind.to_owned(),
             revision,
-            refusal: refusal.to_owned(),
+            nack_message: nack_message.to_owned(),
             service: Catalog::name().to_string(),
             ..CallerAck::default()
         }

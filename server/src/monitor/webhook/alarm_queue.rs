@@ -53,9 +53,9 @@ enum Decision {
 }
 
 impl AlarmQueue {
-    /// Adds a change, if its alarm needs a person. `has_all_calls` says whether the group of the
+    /// Adds a change, if its alarm needs a person. `has_all_requests` says whether the group of the
     /// alarm has all weight now.
-    pub(super) fn push(&mut self, changed: AlarmChange, has_all_calls: bool) {
+    pub(super) fn push(&mut self, changed: AlarmChange, has_all_requests: bool) {
         let subject = event::subject_of_alarm(&changed.alarm);
         let needs_person = match changed.alarm.kind() {
             // The status can be from before this replica's election, so the alarm may be over
@@ -64,12 +64,13 @@ impl AlarmQueue {
             // The rollout waits for a deploy job that has ended, and has no event for that.
             AlarmKind::CheckOverdue => true,
             // No call fails yet, so an operator would notice it only in the outage.
-            AlarmKind::FailoverBroken => true,
+            AlarmKind::FailoverUnavailable => true,
             // A rollout or a deploy script watches a canary, but may have ended after the switch.
             // The end of such an alarm usually comes from a rollback, so the weight is gone then.
-            AlarmKind::ReleaseFails | AlarmKind::ReleaseSlow => match changed.change {
+            AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => match changed.change
+            {
                 Change::Ended => self.has_begun(&subject),
-                Change::Found | Change::Began => has_all_calls,
+                Change::Found | Change::Began => has_all_requests,
             },
             _ => changed.alarm.severity() == Severity::Critical,
         };
@@ -153,7 +154,10 @@ impl AlarmQueue {
         changed: &AlarmChange,
         current: impl Iterator<Item = &'a Alarm>,
     ) -> bool {
-        use AlarmKind::{CallsFail, FailedOver, GroupDown, ReleaseFails, ReleaseSlow, ServiceDown};
+        use AlarmKind::{
+            FailedOver, GroupDown, HighErrorRate, ReleaseHighErrorRate, ReleaseHighLatency,
+            ServiceDown,
+        };
 
         let mut of_service = current.filter(|other| other.service == changed.alarm.service);
         match (changed.change, changed.alarm.kind()) {
@@ -163,8 +167,8 @@ impl AlarmQueue {
                 matches!(other.kind(), ServiceDown | FailedOver | GroupDown)
                     && !self.sent.contains_key(&event::subject_of_alarm(other))
             }),
-            (Change::Found | Change::Began, ReleaseFails | ReleaseSlow) => {
-                of_service.any(|other| other.kind() == CallsFail)
+            (Change::Found | Change::Began, ReleaseHighErrorRate | ReleaseHighLatency) => {
+                of_service.any(|other| other.kind() == HighErrorRate)
             }
             _ => false,
         }
@@ -186,12 +190,12 @@ impl AlarmQueue {
         // because the wall clock can go back.
         let age_ms = status_ms.abs_diff(changed.at_ms);
         match changed.alarm.kind() {
-            AlarmKind::CallsFail | AlarmKind::ServiceDown | AlarmKind::ReleaseFails
+            AlarmKind::HighErrorRate | AlarmKind::ServiceDown | AlarmKind::ReleaseHighErrorRate
                 if age_ms < CAUSE_KNOWN_MS =>
             {
                 Decision::Wait
             }
-            AlarmKind::FailoverBroken if age_ms < LINK_STARTS_MS => Decision::Withhold,
+            AlarmKind::FailoverUnavailable if age_ms < LINK_STARTS_MS => Decision::Withhold,
             _ => self.decide_symptom(subject, &changed.alarm, status_ms),
         }
     }
@@ -260,13 +264,13 @@ fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
 /// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send the
 /// lesser alarm, so its advice is added here.
 fn with_advice<'a>(mut alarm: Alarm, mut current: impl Iterator<Item = &'a Alarm>) -> Alarm {
-    if alarm.kind() == AlarmKind::CallsFail
+    if alarm.kind() == AlarmKind::HighErrorRate
         && alarm.action.is_none()
         && alarm.likely_cause.is_empty()
         && let Some(other) = current.find(|other| {
             let explains = matches!(
                 other.kind(),
-                AlarmKind::ReleaseFails | AlarmKind::InstanceFails
+                AlarmKind::ReleaseHighErrorRate | AlarmKind::InstanceHighErrorRate
             );
             explains && other.service == alarm.service && other.action.is_some()
         })
@@ -284,7 +288,7 @@ mod tests {
 
     fn failing(message: &str) -> Alarm {
         Alarm {
-            kind: AlarmKind::CallsFail.into(),
+            kind: AlarmKind::HighErrorRate.into(),
             severity: Severity::Critical.into(),
             service: "shop".to_owned(),
             message: message.to_owned(),
@@ -428,23 +432,26 @@ mod tests {
 
     #[test]
     fn worse_release_pages_only_after_its_switch() {
-        for kind in [AlarmKind::ReleaseFails, AlarmKind::ReleaseSlow] {
-            for has_all_calls in [false, true] {
+        for kind in [
+            AlarmKind::ReleaseHighErrorRate,
+            AlarmKind::ReleaseHighLatency,
+        ] {
+            for has_all_requests in [false, true] {
                 let current = [of_kind(kind, Severity::Error)];
                 let mut queue = AlarmQueue::default();
                 queue.push(
                     change_of(Change::Began, current[0].clone(), 0),
-                    has_all_calls,
+                    has_all_requests,
                 );
                 assert_eq!(
                     texts(&mut queue, 5_000, &current).len(),
-                    usize::from(has_all_calls)
+                    usize::from(has_all_requests)
                 );
 
                 queue.push(change_of(Change::Ended, current[0].clone(), 9_000), false);
                 assert_eq!(
                     texts(&mut queue, 9_000, &[]).len(),
-                    usize::from(has_all_calls)
+                    usize::from(has_all_requests)
                 );
             }
         }

@@ -81,7 +81,7 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
             "was taken over, and is no longer judged".to_owned(),
         ),
         NotificationKind::CanaryWorse => (
-            "rollout.canary_worse",
+            "rollout.canary_degraded",
             format!(
                 "has found that the new release is worse, and it still has {share}% of the calls"
             ),
@@ -91,9 +91,9 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
             format!("was rolled back at {share}%"),
         ),
         NotificationKind::Passed => ("rollout.passed", format!("passed at {share}%")),
-        NotificationKind::Shipped => ("rollout.shipped", "has shipped".to_owned()),
+        NotificationKind::Shipped => ("rollout.completed", "has shipped".to_owned()),
         NotificationKind::ControlWorse => (
-            "rollout.control_worse",
+            "rollout.control_degraded",
             "has found that the old release is worse, so a rollback may do harm".to_owned(),
         ),
     }
@@ -108,9 +108,9 @@ pub(super) fn from_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
     let service = Some(alarm.service.as_str()).filter(|service| !service.is_empty());
     let name = service.unwrap_or("the registry");
     let (kind, text) = match change {
-        Change::Found | Change::Began => ("alarm.began", format!("Alarm of {name}: {alarm}")),
+        Change::Found | Change::Began => ("alarm.firing", format!("Alarm of {name}: {alarm}")),
         Change::Ended => (
-            "alarm.ended",
+            "alarm.resolved",
             format!("This alarm of {name} has ended. It said: {}", alarm.message),
         ),
     };

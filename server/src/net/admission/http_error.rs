@@ -61,12 +61,12 @@ impl From<Status> for HttpError {
             {
                 (StatusCode::CONFLICT, "not_ready")
             }
-            Code::FailedPrecondition => (StatusCode::CONFLICT, "refused"),
+            Code::FailedPrecondition => (StatusCode::CONFLICT, "rejected"),
             Code::Aborted => (StatusCode::CONFLICT, "conflict"),
             Code::ResourceExhausted if has(PUSHBACK) => {
                 (StatusCode::TOO_MANY_REQUESTS, "unavailable")
             }
-            Code::ResourceExhausted => (StatusCode::CONFLICT, "refused"),
+            Code::ResourceExhausted => (StatusCode::CONFLICT, "rejected"),
             Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
             // 503 would say that nothing has changed, which is not known here.
             Code::Unknown => (StatusCode::GATEWAY_TIMEOUT, "outcome_unknown"),

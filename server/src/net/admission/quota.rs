@@ -212,7 +212,7 @@ mod tests {
 
     /// The quota of a new connection.
     fn connect(quotas: &Quotas, role: Role) -> Option<Arc<Quota>> {
-        let mut client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        let mut client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
         client.certificate = Some(Certificate {
             identity: role.to_string().as_str().into(),
             not_before: 0,
@@ -247,8 +247,8 @@ mod tests {
         let quotas = Quotas::new(10);
         assert!(connect(&quotas, Role::Operator("ann".into())).is_none());
         assert!(connect(&quotas, Role::Replica(Some(1))).is_none());
-        let plain_text = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
-        assert!(quotas.for_client(&plain_text).is_none());
+        let plaintext = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
+        assert!(quotas.for_client(&plaintext).is_none());
     }
 
     #[test]

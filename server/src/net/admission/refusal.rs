@@ -1,4 +1,4 @@
-//! Why a request is refused or a connection is closed, and the metric `trimtab_refused_total`.
+//! Why a request is refused or a connection is closed, and the metric `trimtab_rejections_total`.
 
 use http::HeaderMap;
 use prometheus_client::metrics::counter::Counter;
@@ -10,7 +10,7 @@ use crate::errors::{PUSHBACK, with_pushback};
 use crate::net::admission::limits::{HEADERS_MAX, REQUEST_TIMEOUT};
 
 /// The trailer with the reason of a [`Refusal`].
-const REASON: &str = "trimtab-refusal";
+const REASON: &str = "trimtab-rejection-reason";
 
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
@@ -113,7 +113,7 @@ impl Refusals {
         let reason = metadata.get(REASON).and_then(|value| value.to_str().ok());
         match (reason, code) {
             (Some(reason), _) => self.count(reason),
-            (None, Code::PermissionDenied) => self.count("permission"),
+            (None, Code::PermissionDenied) => self.count("permission_denied"),
             (None, Code::OutOfRange) => self.count("too_large"),
             (None, Code::ResourceExhausted) if metadata.contains_key(PUSHBACK) => {
                 self.count("raft_queue");

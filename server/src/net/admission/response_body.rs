@@ -94,7 +94,7 @@ mod tests {
         let admission = Arc::new(Admission::new(None, Arc::default(), Methods::default()));
         let pressure = admission.pressure.clone();
         pressure.send_replace(MemoryPressure::Normal);
-        let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        let client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
         let connection = admission.connect(Arc::new(client));
         let respond = |is_essential| {
             let body = Body::new(Full::new(Bytes::from(vec![0; UNSENT_BYTES_MAX + 1])));

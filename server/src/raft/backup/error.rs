@@ -42,7 +42,9 @@ pub enum BackupError {
         "the identity of replica {id} was revoked, so clients would refuse it: choose an --id that was never used"
     )]
     Revoked { id: u64 },
-    #[error("the state of entry {index} cannot be increased by {jump}: choose a smaller --jump")]
+    #[error(
+        "the state of entry {index} cannot be increased by {jump}: choose a smaller --bump-revision"
+    )]
     TooFar { index: u64, jump: u64 },
     #[error(transparent)]
     Storage(#[from] StorageError),

@@ -32,7 +32,7 @@ impl Replica {
         let last_bytes = self.snapshot_bytes();
         let has_grown_enough =
             last_bytes < SMALL_BYTES_MAX || self.log_bytes_since_snapshot >= last_bytes / LOG_PARTS;
-        let is_regular = new_entries >= self.snapshot_every && has_grown_enough;
+        let is_regular = new_entries >= self.snapshot_count && has_grown_enough;
         let is_periodic = self.ticks_to_snapshot == 0;
         let is_due = (is_regular || is_periodic) && !self.sends_snapshot()
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX

@@ -115,7 +115,7 @@ fn engine_on(disk: &Disk, id: u64, count: u64) -> TestEngine {
     engine_with(disk, id, count, 1_000)
 }
 
-fn engine_with(disk: &Disk, id: u64, count: u64, snapshot_every: u64) -> TestEngine {
+fn engine_with(disk: &Disk, id: u64, count: u64, snapshot_count: u64) -> TestEngine {
     let identity = Identity::without_cluster(id, 10 + id);
     let (path, segment_bytes) = (Path::new("memory"), 16 << 10);
     let opened = Storage::open_on(path, disk.attach(), segment_bytes, identity);
@@ -125,7 +125,7 @@ fn engine_with(disk: &Disk, id: u64, count: u64, snapshot_every: u64) -> TestEng
     let founded = storage.found(1, &restored.snapshot, &restored.hard_state);
     founded.expect("founds");
     let config = ReplicaConfig {
-        snapshot_every,
+        snapshot_count,
         trailing_entries: 10,
         ..ReplicaConfig::new(identity, id)
     };

@@ -32,16 +32,16 @@ fn identity() -> Identity {
     Identity::without_cluster(1, 11)
 }
 
-fn config(snapshot_every: u64) -> ReplicaConfig {
+fn config(snapshot_count: u64) -> ReplicaConfig {
     ReplicaConfig {
-        snapshot_every,
+        snapshot_count,
         trailing_entries: 3,
         ..ReplicaConfig::new(identity(), 42)
     }
 }
 
-fn start_on(storage: Storage, snapshot_every: u64) -> (Handle, Recorder) {
-    start_with(storage, config(snapshot_every))
+fn start_on(storage: Storage, snapshot_count: u64) -> (Handle, Recorder) {
+    start_with(storage, config(snapshot_count))
 }
 
 fn start_with(mut storage: Storage, config: ReplicaConfig) -> (Handle, Recorder) {

@@ -177,7 +177,7 @@ impl Peers {
 
         let call = error::repeat_if_closing(|| {
             let mut client = peer
-                .calls
+                .requests
                 .clone()
                 .max_decoding_message_size(ANSWER_BYTES_MAX);
             let request = HeartbeatRequest {

@@ -73,7 +73,7 @@ impl Peers {
         query: &Q,
     ) -> Result<Q::Answer, PeerError> {
         let peer = self.peer(id)?;
-        let client = peer.calls.max_decoding_message_size(ANSWER_BYTES_MAX);
+        let client = peer.requests.max_decoding_message_size(ANSWER_BYTES_MAX);
 
         let call = error::repeat_if_closing(|| {
             let mut client = client.clone();

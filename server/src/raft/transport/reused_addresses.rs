@@ -23,7 +23,7 @@ impl Peers {
         let id = peer.id;
         let address = &peer.contact.address;
         let ask = |client| identify(client, id, address, local.id, local.contact.disk_id);
-        let answers = join_all([peer.raft.clone(), peer.calls.clone()].map(ask)).await;
+        let answers = join_all([peer.raft.clone(), peer.requests.clone()].map(ask)).await;
         let Some(other) = answers
             .into_iter()
             .flatten()

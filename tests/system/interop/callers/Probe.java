@@ -21,14 +21,14 @@ import java.util.concurrent.TimeUnit;
  */
 public final class Probe {
   private static final String METHOD = "/trimtab.demo.v1.Catalog/GetItem";
-  private static final int CALL_SECONDS_MAX = 50;
+  private static final int REQUEST_SECONDS_MAX = 50;
   private static final Gson JSON = new Gson();
 
   /** As in probe.rs. */
   record Request(String[][] headers, String path) {}
 
-  /** As in calls.rs. */
-  record Call(double began, String release, String instance, String error) {}
+  /** As in requests.rs. */
+  record Call(double started_at, String release, String instance, String error) {}
 
   public static void main(String[] args) {
     var credentials = XdsChannelCredentials.create(InsecureChannelCredentials.create());
@@ -39,7 +39,7 @@ public final class Probe {
   }
 
   private static void begin(Channel channel, Request request) {
-    double began = System.currentTimeMillis() / 1000.0;
+    double started_at = System.currentTimeMillis() / 1000.0;
     var empty = ProtoUtils.marshaller(Empty.getDefaultInstance());
     var method = MethodDescriptor.newBuilder(empty, empty)
         .setType(MethodDescriptor.MethodType.UNARY)
@@ -49,7 +49,7 @@ public final class Probe {
     for (String[] header : request.headers()) {
       sent.put(key(header[0]), header[1]);
     }
-    var call = channel.newCall(method, CallOptions.DEFAULT.withDeadlineAfter(CALL_SECONDS_MAX, TimeUnit.SECONDS));
+    var call = channel.newCall(method, CallOptions.DEFAULT.withDeadlineAfter(REQUEST_SECONDS_MAX, TimeUnit.SECONDS));
     call.start(new ClientCall.Listener<>() {
       private final Metadata received = new Metadata();
 
@@ -62,7 +62,7 @@ public final class Probe {
       public void onClose(Status status, Metadata trailers) {
         received.merge(trailers);
         String error = status.isOk() ? null : status.getCode() + ": " + status.getDescription() + ": " + status.getCause();
-        var ended = new Call(began, received.get(key("demo-release")), received.get(key("demo-instance")), error);
+        var ended = new Call(started_at, received.get(key("demo-release")), received.get(key("demo-instance")), error);
         System.out.println(JSON.toJson(ended));
       }
     }, sent);

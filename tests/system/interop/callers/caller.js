@@ -9,7 +9,7 @@
 const grpc = require("@grpc/grpc-js");
 
 const METHOD = "/trimtab.demo.v1.Catalog/GetItem";
-const CALL_MILLIS_MAX = 30_000;
+const REQUEST_MILLIS_MAX = 30_000;
 const IN_FLIGHT_MAX = 256;
 const BURST_MILLIS = 4;
 const BEHIND_MILLIS_MAX = 100;
@@ -23,7 +23,7 @@ let inFlight = 0;
 let isOver = false;
 
 function call() {
-  const began = Date.now();
+  const started_at = Date.now();
   const headers = new Map();
   const note = (metadata) => {
     for (const name of ["demo-release", "demo-instance"]) {
@@ -31,14 +31,14 @@ function call() {
     }
   };
   inFlight += 1;
-  const options = { deadline: began + CALL_MILLIS_MAX };
+  const options = { deadline: started_at + REQUEST_MILLIS_MAX };
   client
     .makeUnaryRequest(METHOD, bytes, bytes, Buffer.alloc(0), new grpc.Metadata(), options, (error) => {
       inFlight -= 1;
       note(error?.metadata);
       const line = {
-        began: began / 1000,
-        seconds: (Date.now() - began) / 1000,
+        started_at: started_at / 1000,
+        seconds: (Date.now() - started_at) / 1000,
         release: headers.get("demo-release") ?? null,
         instance: headers.get("demo-instance") ?? null,
         error: error ? `${grpc.status[error.code]}: ${error.details}` : null,

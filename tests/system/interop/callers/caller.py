@@ -21,7 +21,7 @@ import time
 
 METHOD = "/trimtab.demo.v1.Catalog/GetItem"
 # Longer than any call that gets an answer. A call that hangs counts as a failure.
-CALL_SECONDS_MAX = 30
+REQUEST_SECONDS_MAX = 30
 # The maximum number of calls in flight. More calls must wait.
 IN_FLIGHT_MAX = 256
 # The maximum delay that is caught up after a pause, in seconds. It prevents a burst of calls.
@@ -30,13 +30,13 @@ BEHIND_SECONDS_MAX = 0.1
 printing = threading.Lock()
 
 
-def ended(number, began, headers, error=None):
-    """Prints a call. `number` counts the calls from 0. `began` is a time of the wall clock, in seconds."""
+def ended(number, started_at, headers, error=None):
+    """Prints a call. `number` counts the calls from 0. `started_at` is a time of the wall clock, in seconds."""
     line = json.dumps(
         {
             "number": number,
-            "began": began,
-            "seconds": time.time() - began,
+            "started_at": started_at,
+            "seconds": time.time() - started_at,
             "release": headers.get("demo-release"),
             "instance": headers.get("demo-instance"),
             "error": error,
@@ -46,7 +46,7 @@ def ended(number, began, headers, error=None):
         print(line, flush=True)
 
 
-def grpc_calls(target, host):
+def grpc_requests(target, host):
     """How to begin a gRPC call."""
     import grpc.experimental
 
@@ -62,28 +62,28 @@ def grpc_calls(target, host):
     get_item = channel.unary_unary(METHOD, request_serializer=bytes, response_deserializer=bytes)
 
     def begin(number, done):
-        began = time.time()
+        started_at = time.time()
 
         def answered(call):
             headers = dict(call.initial_metadata() or ()) | dict(call.trailing_metadata() or ())
             code = call.code()
             error = None if code == grpc.StatusCode.OK else f"{code.name}: {call.details()}"
-            ended(number, began, headers, error)
+            ended(number, started_at, headers, error)
             done()
 
-        get_item.future(b"", timeout=CALL_SECONDS_MAX).add_done_callback(answered)
+        get_item.future(b"", timeout=REQUEST_SECONDS_MAX).add_done_callback(answered)
 
     return begin
 
 
-def http_calls(address, host):
+def http_requests(address, host):
     """How to begin an HTTP/1.1 call, over connections that are kept."""
     waiting = queue.SimpleQueue()
 
     def work():
-        connection = http.client.HTTPConnection(address, timeout=CALL_SECONDS_MAX)
+        connection = http.client.HTTPConnection(address, timeout=REQUEST_SECONDS_MAX)
         while True:
-            number, began, done = waiting.get()
+            number, started_at, done = waiting.get()
             headers, error = {}, None
             try:
                 connection.request("GET", "/", headers={"Host": host or address})
@@ -94,7 +94,7 @@ def http_calls(address, host):
             except (OSError, http.client.HTTPException) as problem:
                 error = f"{type(problem).__name__}: {problem}"
                 connection.close()
-            ended(number, began, headers, error)
+            ended(number, started_at, headers, error)
             done()
 
     for _ in range(16):
@@ -108,7 +108,7 @@ def main():
     over = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.read(), over.set()), daemon=True).start()
     is_http = target.startswith("http://")
-    begin = http_calls(target.removeprefix("http://"), host) if is_http else grpc_calls(target, host)
+    begin = http_requests(target.removeprefix("http://"), host) if is_http else grpc_requests(target, host)
     permits = threading.Semaphore(IN_FLIGHT_MAX)
     due = time.monotonic()
     numbers = itertools.count()

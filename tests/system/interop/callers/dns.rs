@@ -13,17 +13,17 @@ use trimtab_tests::address::PORT;
 use trimtab_tests::process::command;
 
 use crate::callers::{Ground, RATE};
-use crate::calls::{Call, Calls, now};
 use crate::instances::SERVICE;
+use crate::requests::{Call, Requests, now};
 
 /// The number of queries that one `dig` process sends, one after another.
 const BATCH: u32 = 60;
 
 /// On a busy machine, one thread would make few calls a second.
-const CALLS_PER_THREAD: usize = 10;
+const REQUESTS_PER_THREAD: usize = 10;
 
 /// The time limit for the answer to a call. On loopback, no successful call takes this long.
-const CALL_TIME_MAX: Duration = Duration::from_secs(10);
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A running DNS caller. It stops when this is dropped.
 pub(crate) struct ByName {
@@ -43,8 +43,8 @@ struct Resolver {
     last: Vec<String>,
 }
 
-/// Starts a caller that adds its calls to `calls`.
-pub(crate) fn start(ground: &Ground<'_>, calls: &Calls) -> ByName {
+/// Starts a caller that adds its calls to `requests`.
+pub(crate) fn start(ground: &Ground<'_>, requests: &Requests) -> ByName {
     let questions = ground.directory.join("questions");
     let text = format!("{SERVICE}.trimtab. A\n").repeat(BATCH as usize);
     std::fs::write(&questions, text).expect("written");
@@ -55,18 +55,18 @@ pub(crate) fn start(ground: &Ground<'_>, calls: &Calls) -> ByName {
         last: Vec::new(),
     };
     let over = Arc::new(AtomicBool::new(false));
-    let (calls, is_over) = (calls.clone(), Arc::clone(&over));
+    let (requests, is_over) = (requests.clone(), Arc::clone(&over));
     let thread = std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
             let next = Instant::now() + Duration::from_secs(1) * BATCH / RATE;
             // A call begins with its query, because the answer chooses the instance.
-            let began = now();
+            let started_at = now();
             let addresses = resolver.ask();
             std::thread::scope(|scope| {
-                for part in addresses.chunks(CALLS_PER_THREAD) {
+                for part in addresses.chunks(REQUESTS_PER_THREAD) {
                     scope.spawn(|| {
                         part.iter()
-                            .for_each(|address| calls.note(call(address, PORT, began)))
+                            .for_each(|address| requests.note(call(address, PORT, started_at)))
                     });
                 }
             });
@@ -118,7 +118,7 @@ impl Resolver {
     }
 }
 
-fn call(address: &str, port: u16, began: f64) -> Call {
+fn call(address: &str, port: u16, started_at: f64) -> Call {
     let answer = get(address, port);
     let header = |name: &str| {
         let answer = answer.as_ref().ok()?;
@@ -128,7 +128,7 @@ fn call(address: &str, port: u16, began: f64) -> Call {
     };
     let is_good = |answer: &String| answer.starts_with("HTTP/1.1 200");
     Call {
-        began,
+        started_at,
         release: header("demo-release"),
         instance: header("demo-instance"),
         error: match &answer {
@@ -141,7 +141,7 @@ fn call(address: &str, port: u16, began: f64) -> Call {
 
 fn get(address: &str, port: u16) -> std::io::Result<String> {
     let mut connection = TcpStream::connect((address, port))?;
-    connection.set_read_timeout(Some(CALL_TIME_MAX))?;
+    connection.set_read_timeout(Some(REQUEST_TIME_MAX))?;
     let request = format!("GET / HTTP/1.1\r\nHost: {SERVICE}\r\nConnection: close\r\n\r\n");
     connection.write_all(request.as_bytes())?;
     let mut answer = String::new();

@@ -20,8 +20,8 @@ use trimtab_tests::registry::Registry;
 
 use crate::callers::RATE;
 use crate::callers::probe::{Request, Setup};
-use crate::calls::{Call, Calls, now};
 use crate::instances::SERVICE;
+use crate::requests::{Call, Requests, now};
 
 /// A probe uses the value of this header as the [`StickyKey`] of the call.
 const STICKY_KEY_HEADER: &str = "test-sticky-key";
@@ -29,14 +29,14 @@ const STICKY_KEY_HEADER: &str = "test-sticky-key";
 /// A running caller. It stops when this is dropped.
 pub(crate) struct Ours(Option<Runtime>);
 
-/// Starts a caller that adds its calls to `calls`.
-pub(crate) fn start(endpoints: &str, calls: &Calls) -> Ours {
+/// Starts a caller that adds its calls to `requests`.
+pub(crate) fn start(endpoints: &str, requests: &Requests) -> Ours {
     let runtime = runtime();
-    runtime.spawn(call_steadily(endpoints.to_owned(), calls.clone()));
+    runtime.spawn(call_steadily(endpoints.to_owned(), requests.clone()));
     Ours(Some(runtime))
 }
 
-async fn call_steadily(endpoints: String, calls: Calls) {
+async fn call_steadily(endpoints: String, requests: Requests) {
     let client = Client::new(&endpoints).expect("a client");
     let balancer = client.service(SERVICE).connect().await.expect("a balancer");
     let client = CatalogClient::new(balancer);
@@ -44,11 +44,11 @@ async fn call_steadily(endpoints: String, calls: Calls) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
-        let (mut client, calls) = (client.clone(), calls.clone());
+        let (mut client, requests) = (client.clone(), requests.clone());
         tokio::spawn(async move {
-            let began = now();
+            let started_at = now();
             let answer = client.get_item(GetItemRequest::default()).await;
-            calls.note(ended(began, &answer));
+            requests.note(ended(started_at, &answer));
         });
     }
 }
@@ -59,14 +59,14 @@ fn runtime() -> Runtime {
     runtime.expect("a runtime")
 }
 
-fn ended(began: f64, answer: &Result<Response<GetItemResponse>, Status>) -> Call {
+fn ended(started_at: f64, answer: &Result<Response<GetItemResponse>, Status>) -> Call {
     let headers: &MetadataMap = match answer {
         Ok(response) => response.metadata(),
         Err(status) => status.metadata(),
     };
     let header = |name: &str| Some(headers.get(name)?.to_str().ok()?.to_owned());
     Call {
-        began,
+        started_at,
         release: header("demo-release"),
         instance: header("demo-instance"),
         error: answer.as_ref().err().map(Status::to_string),
@@ -135,10 +135,10 @@ impl OnDemand {
         let mut catalog = CatalogClient::new(self.balancer.clone().map_request(rewrite));
         let sender = self.sender.clone();
         self.runtime.spawn(async move {
-            let began = now();
+            let started_at = now();
             let answer = catalog.get_item(GetItemRequest::default()).await;
             // This fails if the scenario has ended.
-            let _ = sender.send(ended(began, &answer));
+            let _ = sender.send(ended(started_at, &answer));
         });
     }
 

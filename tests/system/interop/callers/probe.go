@@ -2,7 +2,7 @@
 //
 // usage: probe TARGET
 //
-// The lines are `Request` of probe.rs, and `Call` of calls.rs.
+// The lines are `Request` of probe.rs, and `Call` of requests.rs.
 package main
 
 import (
@@ -52,7 +52,7 @@ func main() {
 }
 
 func call(conn *grpc.ClientConn, request request) {
-	line := map[string]any{"began": float64(time.Now().UnixMicro()) / 1e6}
+	line := map[string]any{"started_at": float64(time.Now().UnixMicro()) / 1e6}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	for _, header := range request.Headers {

@@ -2,14 +2,14 @@
 //
 // usage: probe.js TARGET
 //
-// The lines are `Request` of probe.rs, and `Call` of calls.rs.
+// The lines are `Request` of probe.rs, and `Call` of requests.rs.
 
 const readline = require("node:readline");
 const grpc = require("@grpc/grpc-js");
 const xds = require("@grpc/grpc-js-xds");
 
 const METHOD = "/trimtab.demo.v1.Catalog/GetItem";
-const CALL_MILLIS_MAX = 30_000;
+const REQUEST_MILLIS_MAX = 30_000;
 
 require("../../../../docs/guides/registry-tls.js");
 xds.register();
@@ -19,21 +19,21 @@ client.getChannel().getConnectivityState(true);
 const bytes = (value) => value;
 
 function begin(request) {
-  const began = Date.now();
+  const started_at = Date.now();
   const metadata = new grpc.Metadata();
   for (const [name, value] of request.headers) metadata.add(name, value);
   let headers;
   const ended = (error) => {
     const header = (name) => headers?.get(name)[0] ?? error?.metadata?.get(name)[0] ?? null;
     const call = {
-      began: began / 1000,
+      started_at: started_at / 1000,
       release: header("demo-release"),
       instance: header("demo-instance"),
       error: error ? `${grpc.status[error.code]}: ${error.details}` : null,
     };
     console.log(JSON.stringify(call));
   };
-  const options = { deadline: began + CALL_MILLIS_MAX };
+  const options = { deadline: started_at + REQUEST_MILLIS_MAX };
   client
     .makeUnaryRequest(request.path ?? METHOD, bytes, bytes, Buffer.alloc(0), metadata, options, ended)
     .on("metadata", (received) => (headers = received));

@@ -2,7 +2,7 @@
 
 usage: probe.py TARGET [AUTHORITY]
 
-The lines are `Request` of probe.rs, and `Call` of calls.rs.
+The lines are `Request` of probe.rs, and `Call` of requests.rs.
 """
 
 import json
@@ -12,7 +12,7 @@ import time
 import grpc.experimental
 
 METHOD = "/trimtab.demo.v1.Catalog/GetItem"
-CALL_SECONDS_MAX = 30
+REQUEST_SECONDS_MAX = 30
 
 target, *authority = sys.argv[1:]
 credentials = grpc.experimental.insecure_channel_credentials()
@@ -24,19 +24,19 @@ connected = grpc.channel_ready_future(channel)
 
 
 def begin(request):
-    began = time.time()
+    started_at = time.time()
 
     def ended(call):
         headers = dict(call.initial_metadata() or ()) | dict(call.trailing_metadata() or ())
         error = None if call.code() == grpc.StatusCode.OK else f"{call.code().name}: {call.details()}"
         names = {"release": headers.get("demo-release"), "instance": headers.get("demo-instance")}
         # One write, because calls end on several threads.
-        sys.stdout.write(json.dumps({"began": began, "error": error} | names) + "\n")
+        sys.stdout.write(json.dumps({"started_at": started_at, "error": error} | names) + "\n")
         sys.stdout.flush()
 
     method = channel.unary_unary(request["path"] or METHOD)
     metadata = [tuple(header) for header in request["headers"]]
-    method.future(b"", metadata=metadata, timeout=CALL_SECONDS_MAX).add_done_callback(ended)
+    method.future(b"", metadata=metadata, timeout=REQUEST_SECONDS_MAX).add_done_callback(ended)
 
 
 for line in sys.stdin:

@@ -14,8 +14,8 @@ use crate::TRIMTAB;
 use crate::callers::ours::OnDemand;
 use crate::callers::program::{BOOTSTRAP_VARIABLE, bootstrap, compiled_probe};
 use crate::callers::{Edge, Ground, Kind};
-use crate::calls::Call;
 use crate::instances::SERVICE;
+use crate::requests::Call;
 use crate::table::Column;
 
 const PYTHON: &str = concat!(
@@ -154,12 +154,12 @@ impl Probe {
     }
 
     /// Makes calls one after another.
-    pub(crate) fn calls(&self, count: usize, request: &Request) -> Vec<Call> {
-        self.concurrent_calls(count, 1, request)
+    pub(crate) fn requests(&self, count: usize, request: &Request) -> Vec<Call> {
+        self.concurrent_requests(count, 1, request)
     }
 
     /// Makes calls, of which `at_once` are in flight. Returns them in the order of their ends.
-    pub(crate) fn concurrent_calls(
+    pub(crate) fn concurrent_requests(
         &self,
         count: usize,
         at_once: usize,
@@ -167,12 +167,12 @@ impl Probe {
     ) -> Vec<Call> {
         let mut begun = iter::repeat_with(|| self.begin(request)).take(count);
         let mut in_flight: VecDeque<_> = begun.by_ref().take(at_once).collect();
-        let mut calls = Vec::new();
+        let mut requests = Vec::new();
         while let Some(next_end) = in_flight.pop_front() {
-            calls.push(next_end());
+            requests.push(next_end());
             in_flight.extend(begun.next());
         }
-        calls
+        requests
     }
 
     /// Begins a call. The result waits until any call has ended.

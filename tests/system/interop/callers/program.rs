@@ -7,8 +7,8 @@ use trimtab_tests::process::{Process, command};
 
 use crate::callers::probe::Setup;
 use crate::callers::{Ground, Kind, RATE};
-use crate::calls::Calls;
 use crate::instances::SERVICE;
+use crate::requests::Requests;
 
 /// The Python caller of `trimtab demo`.
 const PYTHON: &str = concat!(
@@ -31,12 +31,18 @@ pub(crate) const JVM_OPTIONS: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseS
 pub(super) const BOOTSTRAP_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP";
 
 /// Starts a Python caller that connects to the registry over xDS.
-pub(crate) fn grpcio(ground: &Ground<'_>, calls: &Calls) -> Process {
-    python(ground, "grpcio", &format!("xds:///{SERVICE}"), RATE, calls)
+pub(crate) fn grpcio(ground: &Ground<'_>, requests: &Requests) -> Process {
+    python(
+        ground,
+        "grpcio",
+        &format!("xds:///{SERVICE}"),
+        RATE,
+        requests,
+    )
 }
 
 /// The same with gRPC's keepalive, which finds an instance that hangs.
-pub(crate) fn grpcio_with_keepalive(ground: &Ground<'_>, calls: &Calls) -> Process {
+pub(crate) fn grpcio_with_keepalive(ground: &Ground<'_>, requests: &Requests) -> Process {
     let mut python = command(&ground.installs.python);
     python.args([
         PYTHON,
@@ -45,17 +51,17 @@ pub(crate) fn grpcio_with_keepalive(ground: &Ground<'_>, calls: &Calls) -> Proce
         SERVICE,
     ]);
     python.env("KEEPALIVE", "1");
-    start(ground, "grpcio-with-keepalive", python, calls)
+    start(ground, "grpcio-with-keepalive", python, requests)
 }
 
 /// Starts a Node.js caller that connects to the registry over xDS. `xds_client` is the package with
 /// its xDS client.
-pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, calls: &Calls) -> Process {
+pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, requests: &Requests) -> Process {
     let mut node = command(&ground.installs.node);
     let rate = RATE.to_string();
     node.args([JAVA_SCRIPT, &format!("xds:///{SERVICE}"), &rate, xds_client]);
     node.env("NODE_PATH", &ground.installs.node_path);
-    start(ground, &xds_client.replace('/', "-"), node, calls)
+    start(ground, &xds_client.replace('/', "-"), node, requests)
 }
 
 /// The probe for Go or Java.
@@ -89,26 +95,26 @@ pub(crate) fn python(
     name: &str,
     target: &str,
     rate: u32,
-    calls: &Calls,
+    requests: &Requests,
 ) -> Process {
     let mut python = command(&ground.installs.python);
     python.args([PYTHON, target, &rate.to_string(), SERVICE]);
-    start(ground, name, python, calls)
+    start(ground, name, python, requests)
 }
 
 /// Starts a Python caller that gives up each call after a second.
 pub(crate) fn impatient(ground: &Ground<'_>, target: &str) -> Process {
     let mut python = command(&ground.installs.python);
     python.args([IMPATIENT, target]);
-    start(ground, "impatient", python, &Calls::default())
+    start(ground, "impatient", python, &Requests::default())
 }
 
-fn start(ground: &Ground<'_>, name: &str, mut program: Command, calls: &Calls) -> Process {
+fn start(ground: &Ground<'_>, name: &str, mut program: Command, requests: &Requests) -> Process {
     program.env(BOOTSTRAP_VARIABLE, bootstrap(ground, name, &[]));
-    let calls = calls.clone();
+    let requests = requests.clone();
     Process::start(name, program, ground.directory, move |line| {
         let call = serde_json::from_str(&line);
-        calls.note(call.unwrap_or_else(|error| panic!("{line:?}: {error}")));
+        requests.note(call.unwrap_or_else(|error| panic!("{line:?}: {error}")));
     })
 }
 

@@ -10,7 +10,9 @@ use tonic::transport::{Channel, Endpoint};
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::query_request::Query;
 use trimtab_proto::internal::v1::query_response::Answer;
-use trimtab_proto::internal::v1::{CallTotals, LoadRequest, LoadTotals, QueryRequest, TablePeriod};
+use trimtab_proto::internal::v1::{
+    LoadRequest, LoadTotals, QueryRequest, RequestTotals, TablePeriod,
+};
 use trimtab_proto::v1::GetReplicaIdRequest;
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most};
@@ -54,7 +56,7 @@ impl Reported {
     }
 
     /// The counters of a group.
-    pub(crate) fn totals(&self, group: &str) -> CallTotals {
+    pub(crate) fn totals(&self, group: &str) -> RequestTotals {
         self.group(group).totals.unwrap_or_default()
     }
 

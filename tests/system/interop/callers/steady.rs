@@ -11,7 +11,7 @@ use trimtab_tests::process::Process;
 
 use crate::callers::probe::{Request, Setup};
 use crate::callers::{Ground, Kind, RATE, program};
-use crate::calls::Calls;
+use crate::requests::Requests;
 
 const IN_FLIGHT_MAX: usize = 256;
 
@@ -23,13 +23,13 @@ pub(super) struct Steady {
     thread: Option<JoinHandle<Process>>,
 }
 
-pub(super) fn start(kind: Kind, ground: &Ground<'_>, calls: &Calls) -> Steady {
+pub(super) fn start(kind: Kind, ground: &Ground<'_>, requests: &Requests) -> Steady {
     let name = kind.to_string();
     let probe = program::compiled_probe(kind, ground, &name, &Setup::default());
     let in_flight = Arc::new(AtomicUsize::new(0));
-    let (calls, count) = (calls.clone(), Arc::clone(&in_flight));
+    let (requests, count) = (requests.clone(), Arc::clone(&in_flight));
     let probe = Process::start(&name, probe, ground.directory, move |line| {
-        calls.note(serde_json::from_str(&line).expect("a call"));
+        requests.note(serde_json::from_str(&line).expect("a call"));
         count.fetch_sub(1, Ordering::SeqCst);
     });
     let (stop, stopped) = channel();

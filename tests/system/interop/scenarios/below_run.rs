@@ -13,7 +13,7 @@ use crate::stage::{Stage, harness};
 
 const GRPC: [Kind; 4] = [Kind::Grpcio, Kind::GrpcJs, Kind::GrpcGo, Kind::GrpcJava];
 
-pub(crate) fn first_call_without_registry(installs: &Installs, directory: &Path) {
+pub(crate) fn first_request_without_registry(installs: &Installs, directory: &Path) {
     let mut stage = Stage::single(directory);
     stage.add("v1", "a");
     let endpoints = format!("--endpoints={}", stage.registry.endpoints());

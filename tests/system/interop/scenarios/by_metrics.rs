@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::Value;
-use trimtab_proto::v1::{RolloutState, SignalAnswer};
+use trimtab_proto::v1::{RolloutState, SignalVerdict};
 use trimtab_tests::address::{PORT, unused_address};
 use trimtab_tests::process::{Process, command};
 
@@ -65,13 +65,13 @@ pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
     let _shops = ["v1", "v2"].map(|group| start_shop(&stage, installs, group, ["grpc", "works"]));
 
     let probe = Probe::start(Kind::Grpcio, &stage.ground(installs), &Setup::default());
-    probe.calls(30, &Request::default());
+    probe.requests(30, &Request::default());
     assert_found(&stage, [("served calls", "30"), ("routes", "1")]);
     drop(probe);
 
     stage.call(&[Kind::Grpcio], installs);
     let rollout = roll_out(&stage, "10s");
-    assert_eq!(rollout.state(), RolloutState::Done, "{rollout:?}");
+    assert_eq!(rollout.state(), RolloutState::Completed, "{rollout:?}");
     let signals = &rollout.targets[0]
         .analysis
         .as_ref()
@@ -83,8 +83,8 @@ pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
             .find(|signal| signal.name == name)
             .expect(name)
     };
-    for name in ["calls", "failures", "successes"] {
-        assert_eq!(signal(name).answer(), SignalAnswer::Passes, "{signals:?}");
+    for name in ["traffic", "error-rate", "success-rate"] {
+        assert_eq!(signal(name).verdict(), SignalVerdict::Pass, "{signals:?}");
     }
     // The plan ignores the latency, because it would measure the machine. Its values are there.
     let latency = signal("latency");

@@ -8,7 +8,7 @@ use crate::installs::Installs;
 use crate::stage::Stage;
 use crate::table::{self, Cell};
 
-const CALLS: usize = 10;
+const REQUESTS: usize = 10;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let mut stage = Stage::single(directory);
@@ -21,8 +21,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     };
     let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &setup);
     table::row("calls to a dark release by its name", &probes, |probe| {
-        let calls = probe.calls(CALLS, &Request::default());
-        let hits = calls.iter().filter(|call| call.is_to("v2")).count();
-        Cell::judged(format!("{hits} of {CALLS}"), hits == CALLS)
+        let requests = probe.requests(REQUESTS, &Request::default());
+        let hits = requests.iter().filter(|call| call.is_to("v2")).count();
+        Cell::judged(format!("{hits} of {REQUESTS}"), hits == REQUESTS)
     });
 }

@@ -11,8 +11,8 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::binomial_test::{CHANCE_MIN, is_plausible};
 use crate::callers::{Caller, Kind};
-use crate::calls::{Call, now};
 use crate::installs::Installs;
+use crate::requests::{Call, now};
 use crate::stage::{Stage, soon};
 use crate::table::{self, Cell};
 
@@ -56,8 +56,8 @@ fn shares(stage: &Stage) {
         let share = f64::from(percent) / 100.0;
         let what = &format!("calls to a release with {percent} %");
         table::row(what, &stage.callers, |caller| {
-            let calls = enough(caller, since, share);
-            share_cell(&calls, share, |call| call.is_to("v2"))
+            let requests = enough(caller, since, share);
+            share_cell(&requests, share, |call| call.is_to("v2"))
         });
     }
 }
@@ -65,7 +65,7 @@ fn shares(stage: &Stage) {
 /// Switches between v1 and v2. Each switch starts as soon as all callers have applied the switch
 /// before it.
 fn switches(stage: &Stage) {
-    let began = now();
+    let started_at = now();
     let mut latest: HashMap<Kind, f64> = HashMap::new();
     for time in 0..TIMES {
         let release = ["v1", "v2"][time % 2];
@@ -80,7 +80,7 @@ fn switches(stage: &Stage) {
     failures(
         &format!("failed in {TIMES} switches"),
         &stage.callers,
-        began,
+        started_at,
     );
     // A client may apply a change after its ack. There is no limit for this delay, so the check
     // always passes.
@@ -94,7 +94,7 @@ fn switches(stage: &Stage) {
 /// down.
 fn releases_come_and_go(stage: &mut Stage) {
     stage.console.switch("v1");
-    let began = now();
+    let started_at = now();
     for time in 1..=TIMES {
         let (group, id) = (format!("r{time}"), format!("r{time}-1"));
         stage.add(&group, &id);
@@ -109,7 +109,7 @@ fn releases_come_and_go(stage: &mut Stage) {
     failures(
         &format!("failed while {TIMES} releases came and went"),
         &stage.callers,
-        began,
+        started_at,
     );
 }
 
@@ -122,8 +122,8 @@ fn capacity(stage: &Stage) {
     let since = soon();
     let what = "calls to an instance with 3 of 4 parts of the capacity";
     table::row(what, &stage.callers, |caller| {
-        let calls = enough(caller, since, 0.75);
-        share_cell(&calls, 0.75, |call| {
+        let requests = enough(caller, since, 0.75);
+        share_cell(&requests, 0.75, |call| {
             call.instance.as_deref() == Some("v1-1")
         })
     });
@@ -131,29 +131,36 @@ fn capacity(stage: &Stage) {
 }
 
 fn draining(stage: &Stage) {
-    let began = now();
+    let started_at = now();
     stage.console.adjust("v1-1", Adjustment::Drain(None));
     for caller in &stage.callers {
         stage.turned(caller, now(), "to leave the draining instance", |call| {
             call.instance.as_deref() == Some("v1-2")
         });
     }
-    failures("failed while an instance drained", &stage.callers, began);
+    failures(
+        "failed while an instance drained",
+        &stage.callers,
+        started_at,
+    );
     stage.console.adjust("v1-1", Adjustment::Undrain);
 }
 
 /// Kills all instances of a release that gets half of the calls.
 fn a_release_dies(stage: &mut Stage) {
     stage.console.weights(&[("v1", 50), ("v2", 50)]);
-    let began = now();
+    let started_at = now();
     stage.instances.kill("v2-1");
     stage.instances.kill("v2-2");
     let what = "failed when all of a release with 50 % was killed";
     table::row(what, &stage.callers, |caller| {
-        let last = stage.turned(caller, began, "to call only running instances", |call| {
-            call.error.is_none()
-        });
-        let failed = caller.calls.failures_since(began).len();
+        let last = stage.turned(
+            caller,
+            started_at,
+            "to call only running instances",
+            |call| call.error.is_none(),
+        );
+        let failed = caller.requests.failures_since(started_at).len();
         Cell::judged(format!("{failed} in {last:.1} s"), true)
     });
     // The new instances have the ids of the killed ones, as after a restart by a supervisor. With
@@ -168,26 +175,26 @@ fn a_release_dies(stage: &mut Stage) {
 fn replicas_die(stage: &mut Stage) {
     let all = stage.registry.ids();
     let leader = stage.console.leader();
-    let began = now();
+    let started_at = now();
     stage.registry.kill(leader);
     stage.console.switch("v2");
     follow(stage, "v2");
     failures(
         "failed when the leader was killed and a release switched",
         &stage.callers,
-        began,
+        started_at,
     );
 
-    let began = now();
+    let started_at = now();
     let second = *all
         .iter()
         .find(|id| **id != leader)
         .expect("three replicas");
     stage.registry.kill(second);
     sleep(WITHOUT);
-    failures("failed without a quorum", &stage.callers, began);
+    failures("failed without a quorum", &stage.callers, started_at);
 
-    let began = now();
+    let started_at = now();
     for id in &all {
         stage.registry.kill(*id);
     }
@@ -198,7 +205,7 @@ fn replicas_die(stage: &mut Stage) {
     failures(
         "failed when the whole registry was gone, came back and switched",
         &stage.callers,
-        began,
+        started_at,
     );
 }
 
@@ -211,7 +218,7 @@ fn follow(stage: &Stage, release: &str) {
 /// The number of calls that a check of this share needs. A group with this share then gets at least
 /// one call, except with a probability below [`CHANCE_MIN`]. The number is also large enough to
 /// distinguish 50% from 60%.
-fn calls_needed(share: f64) -> usize {
+fn requests_needed(share: f64) -> usize {
     let rarer = share.min(1.0 - share);
     if rarer <= 0.0 {
         return 300;
@@ -223,29 +230,29 @@ fn calls_needed(share: f64) -> usize {
 
 /// Waits for the number of calls that a check of this share needs, and returns these calls.
 fn enough(caller: &Caller, since: f64, share: f64) -> Vec<Call> {
-    let needed = calls_needed(share);
+    let needed = requests_needed(share);
     let what = format!("{needed} calls of {}", caller.kind);
     // The time limit is for progress: a busy machine makes few calls a second.
     for part in (100..needed).step_by(100) {
-        wait_until(&what, || caller.calls.newest(part, since));
+        wait_until(&what, || caller.requests.newest(part, since));
     }
-    wait_until(&what, || caller.calls.newest(needed, since))
+    wait_until(&what, || caller.requests.newest(needed, since))
 }
 
-fn share_cell(calls: &[Call], share: f64, is_hit: impl Fn(&Call) -> bool) -> Cell {
-    let hits = calls.iter().filter(|call| is_hit(call)).count();
-    let seen = hits as f64 * 100.0 / calls.len() as f64;
+fn share_cell(requests: &[Call], share: f64, is_hit: impl Fn(&Call) -> bool) -> Cell {
+    let hits = requests.iter().filter(|call| is_hit(call)).count();
+    let seen = hits as f64 * 100.0 / requests.len() as f64;
     Cell::judged(
         format!("{seen:.1} %"),
-        is_plausible(hits as u64, calls.len() as u64, share),
+        is_plausible(hits as u64, requests.len() as u64, share),
     )
 }
 
-/// Checks that no call has failed since `began`. The cells contain the number of failed calls.
-pub(super) fn failures(what: &str, callers: &[Caller], began: f64) {
+/// Checks that no call has failed since `started_at`. The cells contain the number of failed calls.
+pub(super) fn failures(what: &str, callers: &[Caller], started_at: f64) {
     table::row(what, callers, |caller| {
-        let failed = caller.calls.failures_since(began);
-        let all = caller.calls.since(began).len();
+        let failed = caller.requests.failures_since(started_at);
+        let all = caller.requests.since(started_at).len();
         let first = failed.iter().find_map(|call| call.error.as_ref());
         let reason = first.map(|error| format!(", first by {error}"));
         let reason = reason.unwrap_or_default();

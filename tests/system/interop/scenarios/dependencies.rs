@@ -31,7 +31,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             let mut all = map["dependencies"].as_array()?.iter();
             let own =
                 all.find(|own| own["caller_service"] == "shop" && own["caller_group"] == group)?;
-            (own["service"] == SERVICE && own["calls"] != 0 && own["errors"] == 0).then_some(())
+            (own["service"] == SERVICE && own["requests"] != 0 && own["errors"] == 0).then_some(())
         });
         Cell::judged("yes".to_owned(), true)
     });

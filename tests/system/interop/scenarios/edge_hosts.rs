@@ -107,7 +107,7 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
         let mut all = map["dependencies"].as_array()?.iter();
         let found =
             all.find(|own| own["caller_service"] == "web" && own["caller_group"] == "v7")?;
-        (found["calls"] != 0 && found["errors"] == 0 && found["latency_mean_ms"].is_number())
+        (found["requests"] != 0 && found["errors"] == 0 && found["latency_mean_ms"].is_number())
             .then_some(())
     });
 

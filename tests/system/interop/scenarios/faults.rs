@@ -35,13 +35,13 @@ fn play(stage: &Stage, installs: &Installs, target: &str) {
     let reported = Reported::new(stage, SERVICE);
     let totals = wait_until("reports of calls that have ended, and of open ones", || {
         Some(reported.totals("v1"))
-            .filter(|totals| totals.calls >= 10 && totals.in_flight_millis > 0)
+            .filter(|totals| totals.requests >= 10 && totals.in_flight_millis > 0)
     });
-    assert_eq!(totals.errors, totals.calls, "{totals:?}");
+    assert_eq!(totals.errors, totals.requests, "{totals:?}");
     wait_until("an alarm, and an estimate of the latency", || {
         let status = stage.console.status()?;
         let mut kinds = status.alarms.iter().map(|alarm| alarm.kind());
-        let has_alarm = kinds.any(|kind| kind == AlarmKind::CallsFail);
+        let has_alarm = kinds.any(|kind| kind == AlarmKind::HighErrorRate);
         status.group("v1")?.latency_estimate.filter(|_| has_alarm)
     });
 }

@@ -10,16 +10,16 @@ use trimtab_tests::proxy::Slowness;
 
 use crate::TRIMTAB;
 use crate::callers::{Caller, Ground, Kind};
-use crate::calls::{Call, now};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
+use crate::requests::{Call, now};
 use crate::scenarios::conformance::failures;
 use crate::stage::{Stage, harness};
 
 const KINDS: [Kind; 2] = [Kind::GrpcGo, Kind::GrpcJava];
 
 /// The calls of each caller after each change. 20 releases have 140 changes.
-const CALLS: usize = 75;
+const REQUESTS: usize = 75;
 
 pub(crate) fn without_tls(installs: &Installs, directory: &Path) {
     let registry = harness(1, directory).spawn(TRIMTAB);
@@ -58,7 +58,7 @@ pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
     });
     stage.call(&[Kind::GrpcJava], installs);
     wait_until("the report of these calls", || {
-        (stage.console.status()?.group("v1")?.calls > 0).then_some(())
+        (stage.console.status()?.group("v1")?.requests > 0).then_some(())
     });
 }
 
@@ -81,7 +81,7 @@ fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
         let since = now();
         for caller in callers.iter().chain([&older_go]) {
             wait_until(&format!("{} to follow {what}", caller.kind), || {
-                let newest = caller.calls.newest(CALLS, since)?;
+                let newest = caller.requests.newest(REQUESTS, since)?;
                 newest.iter().all(is_wanted).then_some(())
             });
         }
@@ -114,7 +114,7 @@ fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
         change("rollback catalog", &is_old);
     }
     failures(what, &callers, 0.0);
-    let failed = older_go.calls.failures_since(0.0);
+    let failed = older_go.requests.failures_since(0.0);
     assert_eq!(failed.len(), 0, "grpc-go 1.85: {:?}", failed.first());
 }
 

@@ -6,12 +6,12 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::binomial_test::is_plausible;
 use crate::callers::{GRPC_JS_XDS, GRPC_JS_XDS_1_14_0, Ground, program};
-use crate::calls::Calls;
 use crate::installs::Installs;
+use crate::requests::Requests;
 use crate::stage::Stage;
 
 /// The number of calls that are checked for each version of the Node.js client.
-const CALLS: usize = 1_000;
+const REQUESTS: usize = 1_000;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let mut stage = Stage::single(directory);
@@ -24,13 +24,13 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         directory,
     };
     for client in [GRPC_JS_XDS_1_14_0, GRPC_JS_XDS] {
-        let calls = Calls::default();
-        let _running = program::grpc_js(&ground, client, &calls);
-        let newest = wait_until(client, || calls.newest(CALLS, 0.0));
+        let requests = Requests::default();
+        let _running = program::grpc_js(&ground, client, &requests);
+        let newest = wait_until(client, || requests.newest(REQUESTS, 0.0));
         let failure = newest.iter().find_map(|call| call.error.as_ref());
         assert!(failure.is_none(), "{client}: {failure:?}");
         let hits = newest.iter().filter(|call| call.is_to("v2")).count();
-        println!("  {client}: {hits} of {CALLS} to v2");
-        assert!(is_plausible(hits as u64, CALLS as u64, 0.5), "{client}");
+        println!("  {client}: {hits} of {REQUESTS} to v2");
+        assert!(is_plausible(hits as u64, REQUESTS as u64, 0.5), "{client}");
     }
 }

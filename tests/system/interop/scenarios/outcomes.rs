@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use trimtab_client::Client;
-use trimtab_proto::calls::{Outcome, Status};
-use trimtab_proto::v1::{AlarmKind, CallCount, DescribeResponse};
+use trimtab_proto::requests::{Outcome, Status};
+use trimtab_proto::v1::{AlarmKind, DescribeResponse, RequestCount};
 use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
 
 use crate::callers::reported::{Reported, assert_becomes};
@@ -29,7 +29,7 @@ const PATH: &str = "/v1//4711/a.b/x1y2z3/more?q=1";
 const METHOD: &str = "GET /v1/*/a.b/*";
 
 /// What happens, the status and the fault of the response, and the reported status.
-const CALLS: [(&str, u16, Option<Fault>, &str); 8] = [
+const REQUESTS: [(&str, u16, Option<Fault>, &str); 8] = [
     ("a redirect", 302, None, "302"),
     ("a client error", 403, None, "403"),
     ("a rate limit", 429, None, "429, failed"),
@@ -118,10 +118,10 @@ fn with_details(sides: &[Side<'_>]) {
     table::row("report of a success", sides, success);
     table::row("report of a call with a bucket", sides, sticky_success);
     table::row("report of a body that stalls", sides, stalled_bodies);
-    for (what, status, fault, expected) in CALLS {
+    for (what, status, fault, expected) in REQUESTS {
         let what = format!("report of {what}");
         table::row(&what, sides, |side| {
-            one_call(side, (status, fault), expected)
+            one_request(side, (status, fault), expected)
         });
     }
     let what = "a rule sends calls to a release that fails: it raises an alarm";
@@ -134,20 +134,20 @@ fn without_details(side: &Side<'_>) {
     for _ in 0..20 {
         side.begin(PATH, USUAL, &[]);
     }
-    let has_successes = |counts: &[CallCount]| {
+    let has_successes = |counts: &[RequestCount]| {
         counts
             .iter()
-            .any(|count| (count.status, count.calls) == (0, 20))
+            .any(|count| (count.status, count.requests) == (0, 20))
     };
     side.judge("20 calls", has_successes)
         .assert_held("successes");
     let methods = side.reported.group("v1").methods;
     assert!(
-        methods.iter().all(|calls| calls.method == "other"),
+        methods.iter().all(|requests| requests.method == "other"),
         "{methods:?}"
     );
-    for (what, status, fault, expected) in CALLS {
-        one_call(side, (status, fault), expected).assert_held(what);
+    for (what, status, fault, expected) in REQUESTS {
+        one_request(side, (status, fault), expected).assert_held(what);
     }
     failures_by_rule(side).assert_held("the method in the status");
 }
@@ -169,7 +169,7 @@ fn scan(side: &Side<'_>) {
     visit("/", 200, "application/grpc");
     assert_becomes("the calls of the scanner, none failed", &(401, 0), || {
         let totals = side.reported.totals("v1");
-        (totals.calls, totals.errors)
+        (totals.requests, totals.errors)
     });
 }
 
@@ -188,9 +188,9 @@ fn success(side: &Side<'_>) -> Cell {
     let micros_min = 20 * USUAL.latency.as_micros() as u64;
     side.judge("with its latency and size", |counts| {
         let timed: u64 = side.reported.totals("v1").latency_buckets.iter().sum();
-        let is_expected = |count: &CallCount| {
+        let is_expected = |count: &RequestCount| {
             (count.status, count.bucket_set) == (Status::OK.number(), None)
-                && (count.calls, count.response_bytes) == (20, 200)
+                && (count.requests, count.response_bytes) == (20, 200)
                 && count.latency_micros >= micros_min
         };
         timed >= 20 && counts.iter().any(is_expected)
@@ -200,8 +200,8 @@ fn success(side: &Side<'_>) -> Cell {
 fn sticky_success(side: &Side<'_>) -> Cell {
     side.call(PATH, USUAL, &[("trimtab-bucket", "1237")]);
     side.judge("with its set of users", |counts| {
-        let is_expected = |count: &CallCount| (count.calls, count.bucket_set) == (1, Some(7));
-        counts.iter().any(is_expected) && side.reported.totals("v1").sticky_calls == 1
+        let is_expected = |count: &RequestCount| (count.requests, count.bucket_set) == (1, Some(7));
+        counts.iter().any(is_expected) && side.reported.totals("v1").sticky_requests == 1
     })
 }
 
@@ -212,17 +212,17 @@ fn stalled_bodies(side: &Side<'_>) -> Cell {
     };
     let time = || side.reported.totals("v1").in_flight_millis;
     let before = time();
-    let calls = [(); 3].map(|()| side.begin("/stream", stalls, &[]));
+    let requests = [(); 3].map(|()| side.begin("/stream", stalls, &[]));
     side.until("three calls in flight", |status| {
         status.group("v1").is_some_and(|group| group.in_flight == 3)
     });
     // A report adds a second for each open call.
     let is_timed = wait_at_most(WAIT_TIMEOUT, || (time() >= before + 3_000).then_some(()));
-    calls.iter().for_each(JoinHandle::abort);
+    requests.iter().for_each(JoinHandle::abort);
     Cell::judged("in flight".to_owned(), is_timed.is_some())
 }
 
-fn one_call(side: &Side<'_>, (status, fault): (u16, Option<Fault>), expected: &str) -> Cell {
+fn one_request(side: &Side<'_>, (status, fault): (u16, Option<Fault>), expected: &str) -> Cell {
     let answer = Answer {
         status,
         fault,
@@ -232,8 +232,8 @@ fn one_call(side: &Side<'_>, (status, fault): (u16, Option<Fault>), expected: &s
     if (side.kind, answer.fault) == (Kind::Crate, Some(Fault::GrpcWeb)) {
         return Cell::cannot("reads only headers");
     }
-    let calls = |counts: &[CallCount]| counts.iter().map(|count| count.calls).sum::<u64>();
-    let (calls_before, requests_before) = (calls(&side.counts()), side.v1.requests());
+    let requests = |counts: &[RequestCount]| counts.iter().map(|count| count.requests).sum::<u64>();
+    let (reported_before, requests_before) = (requests(&side.counts()), side.v1.requests());
     // Without details, Envoy reads a body only if the request is gRPC-web too.
     let is_web = fault == Some(Fault::GrpcWeb) && !side.has_details;
     let headers = Vec::from_iter(is_web.then_some(("content-type", "application/grpc-web")));
@@ -245,8 +245,8 @@ fn one_call(side: &Side<'_>, (status, fault): (u16, Option<Fault>), expected: &s
         call.abort();
     }
     side.judge(expected, |counts| {
-        let is_expected = |count: &CallCount| count.calls == 1 && describe(count) == expected;
-        calls(counts) == calls_before + 1 && counts.iter().any(is_expected)
+        let is_expected = |count: &RequestCount| count.requests == 1 && describe(count) == expected;
+        requests(counts) == reported_before + 1 && counts.iter().any(is_expected)
     })
 }
 
@@ -268,13 +268,18 @@ fn failures_by_rule(side: &Side<'_>) -> Cell {
     });
     side.until("an alarm", |status| {
         let mut kinds = status.alarms.iter().map(|alarm| alarm.kind());
-        kinds.any(|kind| matches!(kind, AlarmKind::ReleaseFails | AlarmKind::CallsFail))
+        kinds.any(|kind| {
+            matches!(
+                kind,
+                AlarmKind::ReleaseHighErrorRate | AlarmKind::HighErrorRate
+            )
+        })
     });
     Cell::judged("yes".to_owned(), is_named.is_some())
 }
 
 /// For example "503, failed".
-fn describe(count: &CallCount) -> String {
+fn describe(count: &RequestCount) -> String {
     let status = Status::from_number(count.status);
     match status.outcome() {
         Outcome::Failure => format!("{status}, failed"),
@@ -300,14 +305,14 @@ impl Side<'_> {
     }
 
     /// The reported calls to [`METHOD`] of v1. Without details, all its calls.
-    fn counts(&self) -> Vec<CallCount> {
+    fn counts(&self) -> Vec<RequestCount> {
         let methods = self.reported.group("v1").methods.into_iter();
-        let found = methods.filter(|calls| calls.method == METHOD || !self.has_details);
-        found.flat_map(|calls| calls.counts).collect()
+        let found = methods.filter(|requests| requests.method == METHOD || !self.has_details);
+        found.flat_map(|requests| requests.counts).collect()
     }
 
     /// Waits until the reported calls are right. If they never are, the cell has them.
-    fn judge(&self, text: &str, is_right: impl Fn(&[CallCount]) -> bool) -> Cell {
+    fn judge(&self, text: &str, is_right: impl Fn(&[RequestCount]) -> bool) -> Cell {
         match wait_at_most(WAIT_TIMEOUT, || is_right(&self.counts()).then_some(())) {
             Some(()) => Cell::judged(text.to_owned(), true),
             None => Cell::judged(format!("{:?}", self.counts()), false),

@@ -12,9 +12,9 @@ use trimtab_tls::credentials::{CERTIFICATE_FILE, KEY_FILE};
 use crate::TRIMTAB;
 use crate::callers::probe::{Probe, Request, Setup};
 use crate::callers::{Ground, Kind};
-use crate::calls::{Call, now};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
+use crate::requests::{Call, now};
 use crate::stage::harness;
 use crate::table::{self, Cell};
 
@@ -22,7 +22,7 @@ const SERVER: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../tests/system/interop/server.py"
 );
-const CALLS: usize = 20;
+const REQUESTS: usize = 20;
 const WITH_TLS: &str = "with-tls";
 
 /// The time until a certificate expires. Running callers must connect to the instance in this
@@ -54,13 +54,13 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let has_tls = |call: &Call| call.instance.as_deref() == Some(WITH_TLS);
     let what = "TLS: failed while a release has instances with and without it";
     table::row(what, &probes, |probe| {
-        let mut calls = Vec::new();
+        let mut requests = Vec::new();
         wait_until("calls to both instances", || {
-            calls.extend(probe.calls(CALLS, &Request::default()));
-            let is_mixed = calls.iter().any(has_tls) && !calls.iter().all(has_tls);
+            requests.extend(probe.requests(REQUESTS, &Request::default()));
+            let is_mixed = requests.iter().any(has_tls) && !requests.iter().all(has_tls);
             is_mixed.then_some(())
         });
-        failed(&calls, 0)
+        failed(&requests, 0)
     });
 
     // The certificate of this server has another identity than the certificate that registered it.
@@ -81,8 +81,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     registry.print(&["switch", SERVICE, "v2", "--min-ready", "1"]);
     for probe in probes.iter().filter(|probe| probe.kind != Kind::Crate) {
         wait_until(&format!("{} to call v1", probe.kind), || {
-            let calls = probe.calls(CALLS, &Request::default());
-            calls.iter().all(has_tls).then_some(())
+            let requests = probe.requests(REQUESTS, &Request::default());
+            requests.iter().all(has_tls).then_some(())
         });
     }
 }
@@ -130,16 +130,24 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     let what = "TLS: failed after the instance's certificate expired, of a caller from before";
     table::row(what, &connected, |probe| {
         // Envoy has closed its idle connection. The others still use theirs.
-        let expected = if probe.kind == Kind::Envoy { CALLS } else { 0 };
-        let calls = probe.concurrent_calls(CALLS, CALLS, &Request::default());
-        failed(&calls, expected)
+        let expected = if probe.kind == Kind::Envoy {
+            REQUESTS
+        } else {
+            0
+        };
+        let requests = probe.concurrent_requests(REQUESTS, REQUESTS, &Request::default());
+        failed(&requests, expected)
     });
     drop(connected);
     let probes = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
     table::row("TLS: the same, of a new caller", &probes, |probe| {
-        let expected = if probe.kind == Kind::Crate { 0 } else { CALLS };
-        let calls = probe.concurrent_calls(CALLS, CALLS, &Request::default());
-        failed(&calls, expected)
+        let expected = if probe.kind == Kind::Crate {
+            0
+        } else {
+            REQUESTS
+        };
+        let requests = probe.concurrent_requests(REQUESTS, REQUESTS, &Request::default());
+        failed(&requests, expected)
     });
     drop(probes);
 
@@ -153,7 +161,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     let what =
         "TLS: failed after a start with an expired certificate, if the instance uses the crate";
     table::row(what, &probes, |probe| {
-        failed(&probe.calls(CALLS, &Request::default()), 0)
+        failed(&probe.requests(REQUESTS, &Request::default()), 0)
     });
 }
 
@@ -197,13 +205,13 @@ pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     });
     let what = "TLS: failed after the caller connected with a renewed certificate";
     table::row(what, &probes, |probe| {
-        failed(&probe.calls(CALLS, &Request::default()), 0)
+        failed(&probe.requests(REQUESTS, &Request::default()), 0)
     });
 }
 
-fn failed(calls: &[Call], expected: usize) -> Cell {
-    let errors: Vec<&String> = calls.iter().flat_map(|call| &call.error).collect();
-    let text = format!("{} of {}", errors.len(), calls.len());
+fn failed(requests: &[Call], expected: usize) -> Cell {
+    let errors: Vec<&String> = requests.iter().flat_map(|call| &call.error).collect();
+    let text = format!("{} of {}", errors.len(), requests.len());
     if errors.len() == expected {
         Cell::judged(text, true)
     } else {

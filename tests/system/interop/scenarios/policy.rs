@@ -10,14 +10,14 @@ use trimtab_tests::eventually::wait_until;
 use crate::binomial_test::is_plausible;
 use crate::callers::Kind;
 use crate::callers::probe::{Probe, Request, Setup};
-use crate::calls::Call;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
+use crate::requests::Call;
 use crate::stage::Stage;
 use crate::table::{self, Cell};
 
 /// The number of calls from which a share is measured.
-const CALLS: usize = 300;
+const REQUESTS: usize = 300;
 
 /// gRPC clients eject after a whole interval of one second, so within two.
 const EJECTS_WITHIN: Duration = Duration::from_millis(2_500);
@@ -52,7 +52,7 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
             let seconds = begun.elapsed().as_secs_f64();
             (count(probe, 30, has_failed) == 0).then_some(seconds)
         });
-        let failed = count(probe, CALLS, has_failed);
+        let failed = count(probe, REQUESTS, has_failed);
         Cell::judged(format!("ejected after {seconds:.1} s"), failed == 0)
     });
 
@@ -67,7 +67,7 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
         while begun.elapsed() < EJECTS_WITHIN {
             probe.call(&Request::default());
         }
-        share(count(probe, CALLS, has_failed), 0.5)
+        share(count(probe, REQUESTS, has_failed), 0.5)
     });
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
         until_called(probe, "b-1");
     }
     hashing(&stage, &probes);
-    changes_lose_no_call(&stage, &probes);
+    changes_lose_no_request(&stage, &probes);
 
     // grpc-go compares only the instances of one zone.
     let slow = ["--latency", "300ms", "--zone", "b"];
@@ -98,9 +98,9 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
             Kind::GrpcJava => "Java",
             _ => {
                 until_called(probe, "slow");
-                let calls = probe.concurrent_calls(CALLS, 8, &Request::default());
-                let slow = calls.iter().filter(|call| is_by(call, "slow")).count();
-                return Cell::judged(percent(slow), slow < CALLS / 7);
+                let requests = probe.concurrent_requests(REQUESTS, 8, &Request::default());
+                let slow = requests.iter().filter(|call| is_by(call, "slow")).count();
+                return Cell::judged(percent(slow), slow < REQUESTS / 7);
             }
         };
         let mut unsupported = status.unsupported.iter();
@@ -127,7 +127,10 @@ pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
     let what = "slow start: calls to a second instance at first";
     table::row(what, &probes, |probe| {
         until_called(probe, "v1-2");
-        share(count(probe, CALLS, |call| is_by(call, "v1-2")), 1.0 / 11.0)
+        share(
+            count(probe, REQUESTS, |call| is_by(call, "v1-2")),
+            1.0 / 11.0,
+        )
     });
 }
 
@@ -155,8 +158,8 @@ fn hashing(stage: &Stage, probes: &[Probe]) {
                     headers: Vec::from(names.map(|name| (name.into(), format!("user-{key}")))),
                     ..Request::default()
                 };
-                let calls = probe.calls(3, &request).into_iter();
-                calls.map(|call| call.instance).collect()
+                let requests = probe.requests(3, &request).into_iter();
+                requests.map(|call| call.instance).collect()
             };
             until_called(probe, "b-1");
             let keys: Vec<_> = (0..12).map(instances).collect();
@@ -169,7 +172,7 @@ fn hashing(stage: &Stage, probes: &[Probe]) {
 }
 
 /// Ends with the default policy.
-fn changes_lose_no_call(stage: &Stage, probes: &[Probe]) {
+fn changes_lose_no_request(stage: &Stage, probes: &[Probe]) {
     let changes = [
         "--balancing round-robin",
         "--eject-after off --prefer-zone on",
@@ -214,18 +217,18 @@ fn until_called(probe: &Probe, instance: &str) {
 }
 
 /// Makes calls, and counts those that match.
-fn count(probe: &Probe, calls: usize, matches: impl Fn(&Call) -> bool) -> usize {
-    let calls = probe.calls(calls, &Request::default());
-    calls.iter().filter(|call| matches(call)).count()
+fn count(probe: &Probe, requests: usize, matches: impl Fn(&Call) -> bool) -> usize {
+    let requests = probe.requests(requests, &Request::default());
+    requests.iter().filter(|call| matches(call)).count()
 }
 
 fn share(hits: usize, expected: f64) -> Cell {
-    let held = is_plausible(hits as u64, CALLS as u64, expected);
+    let held = is_plausible(hits as u64, REQUESTS as u64, expected);
     Cell::judged(percent(hits), held)
 }
 
 fn percent(hits: usize) -> String {
-    format!("{} %", hits * 100 / CALLS)
+    format!("{} %", hits * 100 / REQUESTS)
 }
 
 fn has_failed(call: &Call) -> bool {

@@ -117,7 +117,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             .pop()
     };
     let later = wait_until("reports from after the change", || {
-        cart().filter(|group| group.calls == 0 && group.last_call_age.is_some())
+        cart().filter(|group| group.requests == 0 && group.last_request_age.is_some())
     });
     assert!(later.in_flight > 0, "{later:?}");
     drop(stream);

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use trimtab_proto::v1::SignalAnswer;
+use trimtab_proto::v1::SignalVerdict;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{wait_at_most, wait_until};
 use trimtab_tests::process::{Process, command};
@@ -74,12 +74,12 @@ pub(crate) fn play(_: &Installs, directory: &Path) {
         ];
         stage.registry.run(&[&start[..], &plan].concat())
     };
-    let assert_answer = |answer: SignalAnswer, text: &str| {
+    let assert_answer = |answer: SignalVerdict, text: &str| {
         let found = wait_at_most(VERDICT_WITHIN, || {
             let rollout = stage.console.status()?.rollout?;
             let signals = &rollout.targets[0].analysis.as_ref()?.signals;
             let signal = signals.iter().find(|signal| signal.name == "queries")?;
-            (signal.answer() == answer && signal.message.contains(text)).then_some(())
+            (signal.verdict() == answer && signal.message.contains(text)).then_some(())
         });
         let screen = || stage.registry.print(&["rollout", "status", SERVICE]);
         assert!(found.is_some(), "{}", screen());
@@ -101,10 +101,10 @@ pub(crate) fn play(_: &Installs, directory: &Path) {
         warned.stderr.contains("`misspelled`") && warned.code == Some(0),
         "{warned:?}"
     );
-    assert_answer(SignalAnswer::Inconclusive, "so it cannot fall");
+    assert_answer(SignalVerdict::Inconclusive, "so it cannot fall");
 
     start("paid-orders");
-    assert_answer(SignalAnswer::Worse, "v2 is 0.000, and that of v1 0.100");
+    assert_answer(SignalVerdict::Fail, "v2 is 0.000, and that of v1 0.100");
 }
 
 /// Starts a Prometheus with the metrics of a shop whose release v2 has no paid orders.

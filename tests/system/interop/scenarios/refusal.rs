@@ -25,7 +25,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let refusal = wait_until("the refusal in the status", || {
         let callers = stage.console.status()?.third_party_callers.into_iter();
         callers
-            .map(|caller| caller.refusal)
+            .map(|caller| caller.nack_message)
             .find(|refusal| !refusal.is_empty())
     });
     assert!(refusal.contains("in use"), "{refusal}");

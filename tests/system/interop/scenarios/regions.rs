@@ -9,9 +9,9 @@ use trimtab_tests::process::Process;
 
 use crate::TRIMTAB;
 use crate::callers::Kind;
-use crate::calls::now;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
+use crate::requests::now;
 use crate::stage::{Stage, harness};
 
 /// The instances of each release. Mass-expiry protection begins at three.
@@ -84,7 +84,7 @@ impl Regions {
     fn until_served_by(&self, release: &str, since: f64) {
         for caller in &self.east.callers {
             let served = wait_at_most(FAILOVER_LIMIT, || {
-                let newest = caller.calls.newest(50, since)?;
+                let newest = caller.requests.newest(50, since)?;
                 newest
                     .iter()
                     .all(|call| call.is_to(release) && call.error.is_none())
@@ -94,19 +94,19 @@ impl Regions {
         }
 
         for caller in &self.east.callers {
-            let failed = caller.calls.failures_since(since);
+            let failed = caller.requests.failures_since(since);
             let last = failed
                 .iter()
-                .map(|call| call.began - since)
+                .map(|call| call.started_at - since)
                 .fold(0.0, f64::max);
 
             // A caller whose calls all hang begins no new ones, so it has no late failures.
             let first = caller
-                .calls
+                .requests
                 .since(since)
                 .iter()
                 .filter(|call| call.is_to(release))
-                .map(|call| call.began - since)
+                .map(|call| call.started_at - since)
                 .fold(f64::INFINITY, f64::min);
             println!(
                 "  {} reached {release} after {first:.1} s. {} calls failed, the last after {last:.1} s",
@@ -118,7 +118,7 @@ impl Regions {
 
     fn assert_no_failure_since(&self, since: f64) {
         for caller in &self.east.callers {
-            let failed = caller.calls.failures_since(since);
+            let failed = caller.requests.failures_since(since);
             assert!(failed.is_empty(), "{}: {:?}", caller.kind, failed[0]);
         }
     }
@@ -140,9 +140,9 @@ pub(crate) fn outage(installs: &Installs, directory: &Path) {
     regions.west.console.switch("w2");
 
     // Before: a failover that would not work has an alarm.
-    assert!(regions.has_alarm(AlarmKind::FailoverBroken));
+    assert!(regions.has_alarm(AlarmKind::FailoverUnavailable));
     let _link = regions.link();
-    assert!(!regions.has_alarm(AlarmKind::FailoverBroken));
+    assert!(!regions.has_alarm(AlarmKind::FailoverUnavailable));
     regions.east.call(&CALLERS, installs);
 
     // Start: all instances in east are killed.
@@ -184,14 +184,14 @@ pub(crate) fn planned(installs: &Installs, directory: &Path) {
     ids("v1").for_each(|id| regions.east.instances.stop(&id));
     regions.east.call(&CALLERS, installs);
 
-    let began = now();
+    let started_at = now();
     regions.east.instances.stop("unlimited");
-    regions.until_served_by("w1", began);
+    regions.until_served_by("w1", started_at);
 
     let returned = now();
     regions.east.add("v1", "unlimited");
     regions.until_served_by("v1", returned);
-    regions.assert_no_failure_since(began);
+    regions.assert_no_failure_since(started_at);
 }
 
 /// Prints the times for the table of the guide.
@@ -206,14 +206,14 @@ pub(crate) fn measure(installs: &Installs, directory: &Path) {
                 .east
                 .call(&[Kind::Grpcio, Kind::GrpcioWithKeepalive], installs);
 
-            let began = now();
+            let started_at = now();
             for id in ids("v1") {
                 match fault {
                     "killed" => regions.east.instances.kill(&id),
                     _ => regions.east.instances.freeze(&id),
                 }
             }
-            regions.until_served_by("w1", began);
+            regions.until_served_by("w1", started_at);
         }
     }
 }

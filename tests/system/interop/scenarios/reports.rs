@@ -22,7 +22,7 @@ const GROUPS: [&str; 3] = ["v1", "v2", "v3"];
 
 #[derive(Debug, Default, PartialEq)]
 struct Counts {
-    calls: u64,
+    requests: u64,
     errors: u64,
     client_errors: u64,
 }
@@ -43,7 +43,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         let probe = Probe::start(kind, &stage.ground(installs), &Setup::default());
         // Callers choose at random, so the number of calls is open.
         let mut answered = [0; INSTANCES.len()];
-        while answered.iter().any(|calls| *calls < 10) {
+        while answered.iter().any(|requests| *requests < 10) {
             let call = probe.call(&Request::default());
             let mut ids = INSTANCES.iter().map(|(_, id, _)| *id);
             let index = ids.position(|id| call.instance.as_deref() == Some(id));
@@ -53,10 +53,10 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 
         let [healthy, good, faulty, not_found] = answered;
         let [v1, v2, v3] = &mut expected;
-        v1.calls += healthy;
-        v2.calls += good + faulty;
+        v1.requests += healthy;
+        v2.requests += good + faulty;
         v2.errors += faulty;
-        v3.calls += not_found;
+        v3.requests += not_found;
         // gRPC clients report each status but OK as a failure.
         if kind == Kind::Envoy {
             v3.client_errors += not_found;
@@ -66,7 +66,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         assert_becomes(&format!("the releases, after {kind}"), &expected, || {
             let totals = GROUPS.map(|group| reported.totals(group));
             totals.map(|totals| Counts {
-                calls: totals.calls,
+                requests: totals.requests,
                 errors: totals.errors,
                 client_errors: totals.client_errors,
             })

@@ -37,7 +37,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     }
     let ground = stage.ground(installs);
     let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
-    no_call_is_lost(&stage, &probes, &vectors.rules);
+    no_request_is_lost(&stage, &probes, &vectors.rules);
 
     stage.console.set_rules(vectors.rules.clone());
     let longest = format!("{}={}", "n".repeat(64), "v.".repeat(128));
@@ -49,8 +49,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     wait_until("calls by rule, apart from the shares", || {
         let status = stage.console.status()?;
         let group = status.group("v3")?;
-        assert_eq!(group.calls, group.direct_calls);
-        (group.calls > 0).then_some(())
+        assert_eq!(group.requests, group.direct_requests);
+        (group.requests > 0).then_some(())
     });
 
     stage.registry.print(&["instance", "drain", SERVICE, "v3"]);
@@ -73,7 +73,7 @@ fn route(stage: &Stage, flags: &[&str]) {
         .print(&[&["rules", SERVICE, "--wait"], flags].concat());
 }
 
-fn no_call_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
+fn no_request_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
     let request = Request::with_header("x-tester", "alice");
     // A client connects to the registry with its first call.
     assert!(probes.iter().all(|probe| probe.call(&request).is_to("v1")));
@@ -88,12 +88,12 @@ fn no_call_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
             "failed while rules came and went 5 times",
             probes,
             |probe| {
-                let mut calls = vec![probe.call(&request)];
+                let mut requests = vec![probe.call(&request)];
                 while !changes.is_finished() {
-                    calls.push(probe.call(&request));
+                    requests.push(probe.call(&request));
                 }
-                let failed = calls.iter().filter(|call| call.error.is_some()).count();
-                Cell::judged(format!("{failed} of {}", calls.len()), failed == 0)
+                let failed = requests.iter().filter(|call| call.error.is_some()).count();
+                Cell::judged(format!("{failed} of {}", requests.len()), failed == 0)
             },
         );
     });

@@ -31,11 +31,11 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         |probe| {
             let left = BUCKETS.into_iter().map(|bucket| {
                 let release = if bucket < 2_000 { "v3" } else { "v1" };
-                let calls = probe.calls(
+                let requests = probe.requests(
                     5,
                     &Request::with_header("trimtab-bucket", &bucket.to_string()),
                 );
-                calls.iter().filter(|call| !call.is_to(release)).count()
+                requests.iter().filter(|call| !call.is_to(release)).count()
             });
             let left: usize = left.sum();
             Cell::judged(format!("{left} of 20"), left == 0)

@@ -15,7 +15,7 @@ use crate::instances::SERVICE;
 use crate::stage::Stage;
 
 /// These signals compare times or resources, and so would measure the machine.
-const IGNORED: &str = "--ignore=latency,open-calls,service,cpu,growth";
+const IGNORED: &str = "--ignore=latency,in-flight,service,cpu,resource-growth";
 
 /// Only a test that fails waits this long.
 const VERDICT_WITHIN: Duration = Duration::from_secs(120);
@@ -70,7 +70,7 @@ pub(super) fn assert_rolled_back(stage: &Stage) -> String {
         .flat_map(|analysis| &analysis.signals)
         .next();
     assert!(
-        worse.is_some_and(|signal| signal.name == "failures"),
+        worse.is_some_and(|signal| signal.name == "error-rate"),
         "{rollout:?}"
     );
     rollout.message
@@ -85,7 +85,7 @@ pub(super) fn roll_out(stage: &Stage, bake: &str) -> Rollout {
     let ended = wait_at_most(VERDICT_WITHIN, || {
         let rollout = stage.console.status()?.rollout?;
         let state = rollout.state();
-        matches!(state, RolloutState::Done | RolloutState::RolledBack).then_some(rollout)
+        matches!(state, RolloutState::Completed | RolloutState::RolledBack).then_some(rollout)
     });
     let screen = || stage.registry.print(&["rollout", "status", SERVICE]);
     ended.unwrap_or_else(|| panic!("the rollout has no verdict:\n{}", screen()))

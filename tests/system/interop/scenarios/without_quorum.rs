@@ -6,8 +6,8 @@ use std::path::Path;
 use trimtab_tests::eventually::wait_until;
 
 use crate::callers::Kind;
-use crate::calls::now;
 use crate::installs::Installs;
+use crate::requests::now;
 use crate::stage::Stage;
 
 const XDS_CLIENTS: [Kind; 5] = [
@@ -20,7 +20,7 @@ const XDS_CLIENTS: [Kind; 5] = [
 
 /// The number of calls in 15 s. In this time, the remaining replica closes its xDS port and opens
 /// it again.
-const CALLS: usize = 15 * 300;
+const REQUESTS: usize = 15 * 300;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let mut stage = Stage::replicated(directory);
@@ -49,11 +49,11 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     }
     let settled = now();
     for caller in &stage.callers {
-        let what = format!("{CALLS} calls of {}", caller.kind);
-        let calls = wait_until(&what, || caller.calls.newest(CALLS, settled));
-        let failed = calls.iter().filter(|call| call.error.is_some());
+        let what = format!("{REQUESTS} calls of {}", caller.kind);
+        let requests = wait_until(&what, || caller.requests.newest(REQUESTS, settled));
+        let failed = requests.iter().filter(|call| call.error.is_some());
         println!(
-            "  {}: {} of {CALLS} failed since",
+            "  {}: {} of {REQUESTS} failed since",
             caller.kind,
             failed.clone().count()
         );

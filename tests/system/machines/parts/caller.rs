@@ -19,14 +19,14 @@ use crate::record::{Answer, Call, Event, Recorder};
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// A call without an answer within this time counts as failed.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// If a call has no answer after this time, the client also sends it to another endpoint. TCP waits
 /// longer before each retransmission, so after packet loss a connection can be silent for longer
-/// than [`CALL_TIMEOUT`].
+/// than [`REQUEST_TIMEOUT`].
 const HEDGE_AFTER: Duration = Duration::from_secs(2);
 
-/// The maximum number of concurrent calls. A caller starts only 500 calls within [`CALL_TIMEOUT`],
+/// The maximum number of concurrent calls. A caller starts only 500 calls within [`REQUEST_TIMEOUT`],
 /// so no call waits.
 const IN_FLIGHT_MAX: u32 = 1_000;
 
@@ -88,7 +88,11 @@ async fn call_steadily(balancer: &Balancer, slots: &Arc<Semaphore>) {
 async fn call(balancer: Balancer, item_id: u64, followed: u64) -> Call {
     let begun = clock::now();
     let mut catalog = CatalogClient::new(balancer);
-    let answered = timeout(CALL_TIMEOUT, catalog.get_item(GetItemRequest { item_id })).await;
+    let answered = timeout(
+        REQUEST_TIMEOUT,
+        catalog.get_item(GetItemRequest { item_id }),
+    )
+    .await;
     let answer = match answered {
         Ok(Ok(response)) => Ok(Answer {
             revision: response
@@ -99,7 +103,7 @@ async fn call(balancer: Balancer, item_id: u64, followed: u64) -> Call {
             instance: response.get_ref().instance_id.clone(),
         }),
         Ok(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
-        Err(_) => Err(format!("no answer within {CALL_TIMEOUT:?}")),
+        Err(_) => Err(format!("no answer within {REQUEST_TIMEOUT:?}")),
     };
     Call {
         begun,

@@ -128,7 +128,7 @@ impl<'a> Region<'a> {
     fn is_link_silent(&self) -> bool {
         let status = self.json("status cart");
         let mut alarms = status["alarms"].as_array().into_iter().flatten();
-        alarms.any(|alarm| alarm["kind"] == "failover_broken")
+        alarms.any(|alarm| alarm["kind"] == "failover_unavailable")
     }
 
     fn until_linked(&self, id: &str) {

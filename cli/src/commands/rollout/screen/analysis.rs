@@ -5,7 +5,7 @@ use std::time::Duration;
 use anstyle::Style;
 use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
-    Metric, MetricUnit, Rollout, RolloutTarget, SignalAnswer, SignalResult, SignalRule,
+    Metric, MetricUnit, Rollout, RolloutTarget, SignalResult, SignalRule, SignalVerdict,
 };
 
 use crate::output::format::{format_count, format_duration};
@@ -51,8 +51,8 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     };
     let (shown, folded): (Vec<_>, Vec<_>) = analysis.signals.iter().partition(|signal| {
         let is_settled = matches!(
-            signal.answer(),
-            SignalAnswer::Passes | SignalAnswer::NotJudged
+            signal.verdict(),
+            SignalVerdict::Pass | SignalVerdict::Skipped
         );
         detail == Detail::All || !is_settled
     });
@@ -87,8 +87,8 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     }
     text += &reasons(&shown, &rollout.message);
 
-    text += &names(&folded, SignalAnswer::Passes, "passes:", GOOD);
-    text + &names(&folded, SignalAnswer::NotJudged, "not judged:", FAINT)
+    text += &names(&folded, SignalVerdict::Pass, "passes:", GOOD);
+    text + &names(&folded, SignalVerdict::Skipped, "not judged:", FAINT)
 }
 
 /// Shows one row for each metric. `headings` name the columns of the two compared values. The text
@@ -138,10 +138,10 @@ fn reasons(signals: &[&SignalResult], headline: &str) -> String {
 }
 
 /// One line with the names of the signals that have this answer. Empty if none has.
-fn names(signals: &[&SignalResult], answer: SignalAnswer, label: &str, style: Style) -> String {
+fn names(signals: &[&SignalResult], answer: SignalVerdict, label: &str, style: Style) -> String {
     let names: Vec<&str> = signals
         .iter()
-        .filter(|signal| signal.answer() == answer)
+        .filter(|signal| signal.verdict() == answer)
         .map(|signal| signal.name.as_str())
         .collect();
     if names.is_empty() {
@@ -151,12 +151,12 @@ fn names(signals: &[&SignalResult], answer: SignalAnswer, label: &str, style: St
 }
 
 fn answer(signal: &SignalResult) -> (&'static str, Style) {
-    match signal.answer() {
-        SignalAnswer::Passes => ("passes", GOOD),
-        SignalAnswer::Inconclusive => ("inconclusive", NOTICE),
-        SignalAnswer::Worse => ("WORSE", BAD),
-        SignalAnswer::NotJudged => ("not judged", FAINT),
-        SignalAnswer::Unspecified => ("unknown", NOTICE),
+    match signal.verdict() {
+        SignalVerdict::Pass => ("passes", GOOD),
+        SignalVerdict::Inconclusive => ("inconclusive", NOTICE),
+        SignalVerdict::Fail => ("WORSE", BAD),
+        SignalVerdict::Skipped => ("not judged", FAINT),
+        SignalVerdict::Unspecified => ("unknown", NOTICE),
     }
 }
 
@@ -179,7 +179,11 @@ fn cells(metric: &Metric) -> [Cell; 4] {
         metric.name.as_str().into(),
         Cell::styled(
             format_value(metric.canary),
-            if metric.is_beyond { NOTICE } else { PLAIN },
+            if metric.exceeds_threshold {
+                NOTICE
+            } else {
+                PLAIN
+            },
         ),
         format_value(metric.control).into(),
         format_value(metric.threshold).into(),

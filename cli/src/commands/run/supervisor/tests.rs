@@ -26,8 +26,8 @@ fn rules() -> Rules {
         start_within: START,
         check_interval: Duration::from_secs(2),
         thresholds: Thresholds {
-            unready_after: NonZeroU32::new(3).unwrap(),
-            ready_after: NonZeroU32::new(1).unwrap(),
+            failure_threshold: NonZeroU32::new(3).unwrap(),
+            success_threshold: NonZeroU32::new(1).unwrap(),
         },
         drain_within: DRAIN,
         drain_delay: DELAY,
@@ -236,7 +236,7 @@ fn trouble_with_the_registry_is_told_once() {
         world.tell(RegistryEvent::Unregistered("nobody there".into()));
     }
     world.tell(RegistryEvent::Registered);
-    let told = |event: &&LogEvent| matches!(event, LogEvent::Unregistered { .. });
+    let told = |event: &&LogEvent| matches!(event, LogEvent::RegistrationFailed { .. });
     assert_eq!(world.logged.iter().filter(told).count(), 1);
 }
 

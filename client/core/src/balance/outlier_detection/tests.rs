@@ -51,8 +51,8 @@ impl Group {
 
     /// Returns how often the limit of consecutive failures was reached.
     fn fail(&self, endpoint: usize, times: u32) -> usize {
-        let calls = (0..times).map(|_| self.counters[endpoint].record(Outcome::Failure));
-        calls.filter(|reached| *reached).count()
+        let requests = (0..times).map(|_| self.counters[endpoint].record(Outcome::Failure));
+        requests.filter(|reached| *reached).count()
     }
 
     fn succeed(&self, endpoint: usize, times: u32) {
@@ -145,11 +145,11 @@ fn bad_success_rate_ejects_at_the_end_of_the_interval() {
 
 #[test]
 fn rates_of_few_calls_few_endpoints_or_small_gaps_eject_none() {
-    for (endpoints, calls, failures) in [(4, 200, 100), (6, 90, 45), (6, 1_000, 40)] {
+    for (endpoints, requests, failures) in [(4, 200, 100), (6, 90, 45), (6, 1_000, 40)] {
         let mut group = Group::new(endpoints);
         for endpoint in 0..endpoints {
-            for call in 0..calls {
-                if endpoint == 0 && call % (calls / failures) == 0 {
+            for call in 0..requests {
+                if endpoint == 0 && call % (requests / failures) == 0 {
                     group.fail(0, 1);
                 } else {
                     group.succeed(endpoint, 1);
@@ -157,7 +157,10 @@ fn rates_of_few_calls_few_endpoints_or_small_gaps_eject_none() {
             }
         }
         group.now += INTERVAL;
-        assert!(group.detect().is_empty(), "{endpoints} {calls} {failures}");
+        assert!(
+            group.detect().is_empty(),
+            "{endpoints} {requests} {failures}"
+        );
     }
 }
 

@@ -64,9 +64,9 @@ fn groups_of_attempts(picker: &Pickable, attempts: usize) -> Vec<Arc<str>> {
 }
 
 /// The groups of the three attempts of failing calls, and the number of calls for each sequence.
-fn paths(picker: &Pickable, calls: usize) -> BTreeMap<String, usize> {
+fn paths(picker: &Pickable, requests: usize) -> BTreeMap<String, usize> {
     let mut paths = BTreeMap::new();
-    for _ in 0..calls {
+    for _ in 0..requests {
         let path = groups_of_attempts(picker, 3).join(" ");
         *paths.entry(path).or_default() += 1;
     }
@@ -74,7 +74,9 @@ fn paths(picker: &Pickable, calls: usize) -> BTreeMap<String, usize> {
 }
 
 fn expected<const N: usize>(paths: [(&str, usize); N]) -> BTreeMap<String, usize> {
-    paths.map(|(path, calls)| (path.to_owned(), calls)).into()
+    paths
+        .map(|(path, requests)| (path.to_owned(), requests))
+        .into()
 }
 
 #[test]

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::balance::endpoint_stats::ConnectionState::{Connected, Connecting, Disconnected};
-use crate::balance::test_support::{Fake, calls_by_group, config, group, pick, picker, rng};
+use crate::balance::test_support::{Fake, config, group, pick, picker, requests_by_group, rng};
 use crate::policy::{Balancing, FallbackPolicy};
 use crate::view::GroupState::{Active, Dark, Retiring, RolledBack, Standby};
 
@@ -20,7 +20,7 @@ fn shares_depend_on_weights_and_not_on_the_number_of_endpoints() {
         group("v3", Dark, 0, &[Connected; 100]),
     ]);
     let expected = BTreeMap::from([("v1", 9_900), ("v2", 100)]);
-    assert_eq!(calls_by_group(&picker, 10_000), expected);
+    assert_eq!(requests_by_group(&picker, 10_000), expected);
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn group_with_all_weight_takes_all_calls() {
         group("v2", Active, 10_000, &[Connected; 2]),
     ]);
     assert_eq!(
-        calls_by_group(&picker, 5_000),
+        requests_by_group(&picker, 5_000),
         BTreeMap::from([("v2", 5_000)])
     );
     assert!(!picker.fallback().is_degraded());
@@ -44,9 +44,9 @@ fn share_of_an_unreachable_group_goes_to_the_other_weighted_ones() {
             group("v2", Active, 3_000, &[Connected]),
             group("v3", Active, 1_000, endpoints),
         ]);
-        let calls = calls_by_group(&picker, 900);
-        assert!((598..=602).contains(&calls["v1"]), "{calls:?}");
-        assert_eq!(calls["v1"] + calls["v2"], 900);
+        let requests = requests_by_group(&picker, 900);
+        assert!((598..=602).contains(&requests["v1"]), "{requests:?}");
+        assert_eq!(requests["v1"] + requests["v2"], 900);
         assert_eq!(picker.fallback().unreachable, vec![Arc::from("v3")]);
     }
 }
@@ -65,8 +65,8 @@ fn calls_fall_back_to_standby_then_dark_then_retiring_groups() {
             ..config(Balancing::LeastLoaded)
         };
         let picker = Picker::new(groups, &config, &mut PickerState::default(), &mut rng());
-        let calls = calls_by_group(&picker, 10);
-        (picker.fallback().level, *calls.keys().next().unwrap())
+        let requests = requests_by_group(&picker, 10);
+        (picker.fallback().level, *requests.keys().next().unwrap())
     };
     use FallbackLevel as Level;
     assert_eq!(
@@ -95,11 +95,11 @@ fn group_that_is_being_connected_keeps_its_share() {
         group("v2", Active, 1_000, &[Connected]),
     ]);
     let mut rng = rng();
-    let calls = (0..1_000).filter(|_| {
+    let requests = (0..1_000).filter(|_| {
         let group = picker.next_group().unwrap();
         pick(&picker, group, &mut rng).is_none()
     });
-    assert_eq!(calls.count(), 900);
+    assert_eq!(requests.count(), 900);
     assert!(picker.fallback().unreachable.is_empty());
 }
 
@@ -129,7 +129,7 @@ fn endpoint_that_disconnected_after_the_picker_was_built_is_skipped() {
         stats[..4]
             .iter()
             .for_each(|stats| stats.set_state(Disconnected));
-        assert_eq!(calls_by_group(&picker, 100).len(), 1);
+        assert_eq!(requests_by_group(&picker, 100).len(), 1);
         stats[4].set_state(Disconnected);
         assert!(pick(&picker, 0, &mut rng()).is_none());
     }
@@ -142,7 +142,7 @@ fn retry_avoids_endpoints_that_hang() {
     for hanging in 0..3 {
         let is_hanging = |endpoint: &Fake| endpoint.number == hanging;
         let endpoint = picker.pick(0, None, is_hanging, now, &mut rng).unwrap();
-        (0..3).for_each(|_| endpoint.stats.call_started());
+        (0..3).for_each(|_| endpoint.stats.request_started());
     }
     let is_untried = |endpoint: &Fake| endpoint.number != 0;
     let retries = (0..10_000).filter(|_| {
@@ -179,14 +179,14 @@ fn calls_follow_capacity_under_load_and_without() {
         let mut group = group("v1", Active, 10_000, &[Connected; 2]);
         group.candidates[1].capacity = 300;
         let (picker, mut rng) = (picker(vec![group]), rng());
-        let calls = (0..40_000).filter(|_| {
+        let requests = (0..40_000).filter(|_| {
             let endpoint = pick(&picker, 0, &mut rng).unwrap();
             if is_loaded {
-                endpoint.stats.call_started();
+                endpoint.stats.request_started();
             }
             endpoint.number == 1
         });
-        let larger = calls.count();
+        let larger = requests.count();
         assert!((29_600..30_400).contains(&larger), "{larger} of 40,000");
     }
 }
@@ -195,29 +195,29 @@ fn calls_follow_capacity_under_load_and_without() {
 /// takes about 50 ms.
 #[test]
 fn equal_endpoints_share_few_calls_evenly() {
-    const WINDOW_CALLS: u64 = 250;
+    const WINDOW_REQUESTS: u64 = 250;
     let (mut rng, begun) = (rng(), Instant::now());
     let picker = picker(vec![group("v1", Active, 10_000, &[Connected; 3])]);
     let mut in_flight: Vec<(Duration, Duration, Fake)> = Vec::new();
     let mut counts = [0_u64; 3];
-    for call in 1..=20 * WINDOW_CALLS {
+    for call in 1..=20 * WINDOW_REQUESTS {
         let now = Duration::from_millis(call * 20);
         in_flight.retain(|(end, latency, endpoint)| {
             if *end <= now {
-                endpoint.stats.call_ended();
+                endpoint.stats.request_ended();
                 endpoint.stats.latency().record(begun + *end, *latency);
             }
             *end > now
         });
         let endpoint = picker.pick(0, None, |_| true, begun + now, &mut rng);
         let endpoint = endpoint.unwrap();
-        endpoint.stats.call_started();
+        endpoint.stats.request_started();
         counts[endpoint.number] += 1;
         let outlier = if rng.random_ratio(1, 100) { 45_000 } else { 0 };
         let latency = Duration::from_micros(rng.random_range(4_000..7_000) + outlier);
         in_flight.push((now + latency, latency, endpoint.clone()));
-        if call % WINDOW_CALLS == 0 {
-            let shares = counts.map(|count| count * 100 / WINDOW_CALLS);
+        if call % WINDOW_REQUESTS == 0 {
+            let shares = counts.map(|count| count * 100 / WINDOW_REQUESTS);
             assert!(
                 shares.iter().all(|share| (20..=47).contains(share)),
                 "{shares:?} % after {now:?}"
@@ -236,12 +236,12 @@ fn slow_endpoint_gets_no_calls_until_it_is_tried_again() {
         .map(|candidate| Arc::clone(&candidate.stats));
     let stats: Vec<_> = stats.collect();
     let (picker, mut rng, begun) = (picker(vec![group]), rng(), Instant::now());
-    let mut calls_to_slow = |now| {
-        let calls = (0..1_000).filter(|_| {
+    let mut requests_to_slow = |now| {
+        let requests = (0..1_000).filter(|_| {
             let endpoint = picker.pick(0, None, |_| true, now, &mut rng);
             endpoint.unwrap().number == 4
         });
-        calls.count()
+        requests.count()
     };
     for (number, stats) in stats.iter().enumerate() {
         let latency = if number == 4 { 400 } else { 10 };
@@ -249,12 +249,12 @@ fn slow_endpoint_gets_no_calls_until_it_is_tried_again() {
             .latency()
             .record(begun, Duration::from_millis(latency));
     }
-    assert_eq!(calls_to_slow(begun), 0);
+    assert_eq!(requests_to_slow(begun), 0);
     let later = begun + Duration::from_secs(30);
     for stats in stats.iter().enumerate().filter(|entry| entry.0 != 4) {
         stats.1.latency().record(later, Duration::from_millis(10));
     }
-    assert!(calls_to_slow(later) > 0);
+    assert!(requests_to_slow(later) > 0);
 }
 
 #[test]
@@ -270,8 +270,8 @@ fn shares_are_exact_while_endpoints_come_and_go() {
             group("v2", Active, 100, &vec![Connected; 1 + round % 3]),
         ];
         let picker = Picker::new(groups, &config, &mut state, &mut rng);
-        let calls = (0..3).filter(|_| picker.next_group() == Some(1));
-        canary += calls.count() as u32;
+        let requests = (0..3).filter(|_| picker.next_group() == Some(1));
+        canary += requests.count() as u32;
         let due = (round * 3) as f64 * 0.01;
         let difference = (f64::from(canary) - due).abs();
         assert!(difference <= 1.0, "{canary}, not {due}");

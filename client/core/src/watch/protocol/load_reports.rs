@@ -99,7 +99,7 @@ fn take_reports<'a>(
             instance_errors.extend(instances.map(|(id, counts)| wire::InstanceErrors {
                 service: service.to_string(),
                 instance_id: id.to_string(),
-                calls: counts.calls,
+                requests: counts.requests,
                 errors: counts.errors.failed,
                 client_errors: counts.errors.client,
                 redirects: counts.errors.redirects,
@@ -154,7 +154,7 @@ pub(super) fn report_interval(welcome: &wire::Welcome) -> Duration {
 }
 
 /// A report of the calls in flight, if there are any.
-pub(super) fn calls_in_flight(watched: &WatchedService) -> Option<Request> {
+pub(super) fn requests_in_flight(watched: &WatchedService) -> Option<Request> {
     let loads: Vec<wire::GroupLoad> = watched
         .loads()
         .in_flight()
@@ -180,17 +180,17 @@ fn load_to_wire(service: &str, report: GroupReport) -> wire::GroupLoad {
     wire::GroupLoad {
         service: service.to_owned(),
         group: report.group.to_string(),
-        calls: counts.calls,
+        requests: counts.requests,
         errors: counts.errors.failed,
         client_errors: counts.errors.client,
         unreachable: counts.unreachable,
         latency_total: counts.latency_total.try_into().ok(),
-        last_call_age: report.last_call_age.and_then(|age| age.try_into().ok()),
+        last_request_age: report.last_request_age.and_then(|age| age.try_into().ok()),
         latency_buckets: counts.latencies.to_counts(),
         in_flight: report.in_flight.into(),
         by_rule: report.by_rule,
         methods: report.methods,
-        fallback_calls: counts.fallback_calls,
+        fallback_requests: counts.fallback_requests,
         fallback_errors: counts.fallback_errors,
         retried: counts.retried,
         samples: report.counts.samples,

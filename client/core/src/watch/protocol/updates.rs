@@ -247,7 +247,7 @@ impl WatchProtocol {
 
         self.outbox.push_back(Request::Subscribe(wire::Subscribe {
             service: service.to_string(),
-            takes_deltas: true,
+            accepts_deltas: true,
             ..wire::Subscribe::default()
         }));
         Ok(())

@@ -34,7 +34,7 @@ pub(super) fn without(
         |name: &GroupName| service.group(name).map(|group| group.release_number) > release_number;
     let has_instances =
         |name: &GroupName| service.group(name).is_some_and(|group| group.instances > 0);
-    let can_take_calls = |name: &GroupName| match service.group_state(name) {
+    let can_take_requests = |name: &GroupName| match service.group_state(name) {
         Some(GroupState::Active) => !taken.contains(&name),
         Some(GroupState::Standby) => {
             !taken.contains(&name) && has_instances(name) && !is_newer(name)
@@ -44,11 +44,11 @@ pub(super) fn without(
 
     // There are two candidates: the newest weights in the history that have groups which can take
     // calls, and the weights from before the raise. Rules 1 and 2 choose between them.
-    let last_with_calls = service
+    let last_with_requests = service
         .history()
-        .find_map(|change| change.after.weights.keep(can_take_calls));
+        .find_map(|change| change.after.weights.keep(can_take_requests));
     let before = raise.and_then(|raise| before_raise(service, current, raise));
-    let earlier = match (before, last_with_calls) {
+    let earlier = match (before, last_with_requests) {
         (Some(before), _) if !weighted.any(|group| group.were_others_changed) => before,
         (Some(before), Some(last)) if before.route.weights == last => before,
         (Some(before), None) => before,

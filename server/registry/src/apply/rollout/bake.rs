@@ -152,7 +152,7 @@ impl Registry {
             .ok_or_else(|| unknown_group(service, &named.group))?;
         if route.weights.get(&named.group) == 0 {
             let NewCanary { service, group } = named.clone();
-            return Err(RolloutRefusal::HasNoCalls { service, group }.into());
+            return Err(RolloutRefusal::HasNoRequests { service, group }.into());
         }
 
         let controls = controls_of(service, route, group);

@@ -138,7 +138,7 @@ impl Registry {
 
         // Only a rollout that the leader has finished can step back. After a promotion it cannot,
         // because the operator has overruled the analysis.
-        rollout.can_step_back = rollout.state == State::Done && self.keeps_controls(rollout);
+        rollout.can_step_back = rollout.state == State::Completed && self.keeps_controls(rollout);
         Ok(done)
     }
 }

@@ -55,7 +55,7 @@ impl Rollout {
             (_, State::TakenOver) => NotificationKind::TakenOver,
             (_, State::Held) => NotificationKind::Held,
             (_, State::RolledBack) => NotificationKind::RolledBack,
-            (_, State::Done) => NotificationKind::Shipped,
+            (_, State::Completed) => NotificationKind::Shipped,
             (_, State::Passed) => NotificationKind::Passed,
             _ => return,
         };

@@ -104,7 +104,7 @@ impl Registry {
         };
 
         let canary = rollout.canary(&target.service);
-        let is_undone = rollout.state == State::Done
+        let is_undone = rollout.state == State::Completed
             && canary.is_some_and(|canary| self.is_rolled_back(canary));
         // If this command has changed the rollout, it has already warned about the canaries.
         if (rollout.is_live() || is_undone) && rollout.revision != at.revision() {
@@ -119,8 +119,8 @@ impl Registry {
         let rollout = self.rollouts.live(&target.service)?;
         let canary = rollout.canary(&target.service)?;
         let is_named = self.rollback_target(target).undo == Undo::Group(Some(canary.group.clone()));
-        let lost_calls = rollout.step.is_some() && self.canary_weight(canary) == 0;
-        (is_named || lost_calls).then(|| Rollout::clone(rollout))
+        let lost_requests = rollout.step.is_some() && self.canary_weight(canary) == 0;
+        (is_named || lost_requests).then(|| Rollout::clone(rollout))
     }
 
     /// Ends the rollouts of the services that an operator has just switched to another group. This
@@ -228,7 +228,7 @@ impl Registry {
 
             let is_newest = index == 0;
             let is_undone =
-                is_newest && rollout.state == State::Done && self.is_rolled_back(canary);
+                is_newest && rollout.state == State::Completed && self.is_rolled_back(canary);
             let uses_control = canary.controls.iter().any(|group| weights.get(group) > 0);
             let mut changed = Rollout::clone(rollout);
 

@@ -72,7 +72,8 @@ impl Registry {
             .find(|rollout| !rollout.is_bake())?;
         let is_included = |asked: &NewCanary| {
             newest.canary(&asked.service).is_some_and(|canary| {
-                let is_done = newest.state == State::Done && self.canary_weight(canary) == WHOLE;
+                let is_done =
+                    newest.state == State::Completed && self.canary_weight(canary) == WHOLE;
                 canary.group == asked.group && (newest.is_live() || is_done)
             })
         };
@@ -232,7 +233,7 @@ impl Registry {
         let controls: Vec<_> = weighted.filter(|group| *group != asked.group).collect();
         if controls.is_empty() {
             let NewCanary { service, group } = asked.clone();
-            return Err(RolloutRefusal::HasAllCalls { service, group }.into());
+            return Err(RolloutRefusal::HasAllRequests { service, group }.into());
         }
 
         service.check_no_newer_control(&asked.group)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::apply::rollout::{by_operator, without_min_ready};
 use crate::model::answered_request::{AnsweredRequest, Asked};
-use crate::model::command::{Change, SteerRollout};
+use crate::model::command::{Change, UpdateRollout};
 use crate::model::name::ServiceName;
 use crate::model::notice::{NextStep, Verb};
 use crate::model::outcome::{Done, Outcome, Routed};
@@ -15,12 +15,12 @@ use crate::model::route::shares;
 use crate::model::state::Registry;
 
 impl Registry {
-    pub(crate) fn steer_rollout(
+    pub(crate) fn update_rollout(
         &mut self,
         at: Position,
-        asked: &SteerRollout,
+        asked: &UpdateRollout,
     ) -> Result<Done, Rejection> {
-        let request = [(&asked.service, Asked::SteerRollout(asked.action))];
+        let request = [(&asked.service, Asked::UpdateRollout(asked.action))];
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             let rollout = registry.rollout_at(&asked.service, earlier.revision)?;
             check_group(&rollout, asked)?;
@@ -56,7 +56,7 @@ impl Registry {
     pub fn check_release(
         &self,
         rollout: &Rollout,
-        asked: &SteerRollout,
+        asked: &UpdateRollout,
     ) -> Result<(), RolloutRefusal> {
         let canary = check_group(rollout, asked)?;
 
@@ -100,13 +100,13 @@ impl Registry {
         &mut self,
         at: Position,
         rollout: &mut Rollout,
-        asked: &SteerRollout,
+        asked: &UpdateRollout,
     ) -> Result<Done<Routed>, Rejection> {
         let change = &asked.change;
         match (asked.action, rollout.state) {
             (Action::Abort, State::RolledBack)
             | (Action::Resume, State::Starting | State::Progressing) => Ok(self.no_change(at)),
-            (Action::PromoteAll, State::Done) if self.is_in_effect(rollout) => {
+            (Action::PromoteAll, State::Completed) if self.is_in_effect(rollout) => {
                 rollout.can_step_back = false;
                 Ok(self.no_change(at))
             }
@@ -157,7 +157,7 @@ impl Registry {
         let done = self
             .go_to_step(at, rollout, step, change)
             .map_err(without_min_ready)?;
-        if rollout.state == State::Done {
+        if rollout.state == State::Completed {
             let verb = format!("promoted from {percent_before}% to all calls, without a verdict,");
             rollout.finding = by_operator(&verb, change);
         }
@@ -176,7 +176,7 @@ impl Registry {
 /// Returns the canary of the service, unless the request names another group.
 fn check_group<'a>(
     rollout: &'a Rollout,
-    asked: &SteerRollout,
+    asked: &UpdateRollout,
 ) -> Result<&'a Canary, RolloutRefusal> {
     let canary = rollout
         .canary(&asked.service)
@@ -192,7 +192,7 @@ fn check_group<'a>(
 }
 
 /// Refuses a request that expects another rollout, or a check for which the rollout does not wait.
-fn check_conditions(rollout: &Rollout, asked: &SteerRollout) -> Result<(), RolloutRefusal> {
+fn check_conditions(rollout: &Rollout, asked: &UpdateRollout) -> Result<(), RolloutRefusal> {
     let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
     let is_checked = |step| awaits_check && rollout.step == Some(step);
     let is_expected = asked.expected_id.is_none_or(|id| id == rollout.id);
@@ -217,7 +217,7 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRefusal {
             NextStep::new(purpose, Verb::Promote)
         }
         State::RolledBack => NextStep::new("To try again", Verb::RetryRollout),
-        State::Done if rollout.can_step_back => {
+        State::Completed if rollout.can_step_back => {
             NextStep::new("To prevent a step back", Verb::PromoteAll)
         }
         _ => NextStep::new("To see the weights", Verb::Status),

@@ -117,10 +117,10 @@ impl RolloutRefusal {
             Self::NoneLive { service, .. } => {
                 vec![step("To take a release back", Verb::Rollback, service)]
             }
-            Self::HasAllCalls { service, .. } => {
+            Self::HasAllRequests { service, .. } => {
                 vec![step("To list the groups", Verb::Status, service)]
             }
-            Self::HasNoCalls { service, group } => {
+            Self::HasNoRequests { service, group } => {
                 vec![step("To give it calls", Verb::Canary, service).target(group)]
             }
             Self::Judged(service) => {

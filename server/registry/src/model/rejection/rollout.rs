@@ -68,7 +68,7 @@ pub enum RolloutRefusal {
         "group {group} of service {service} has all calls already, so there is nothing to roll \
          out"
     )]
-    HasAllCalls {
+    HasAllRequests {
         /// The service.
         service: ServiceName,
         /// The group.
@@ -76,7 +76,7 @@ pub enum RolloutRefusal {
     },
     /// The canary of a bake has no weight.
     #[error("{service} {group} receives no traffic, so there is nothing to bake")]
-    HasNoCalls {
+    HasNoRequests {
         /// The service.
         service: ServiceName,
         /// The group.
@@ -135,8 +135,8 @@ impl RolloutRefusal {
             | Self::RaisesCanary { .. }
             | Self::OtherCanary { .. }
             | Self::NoneLive { .. }
-            | Self::HasAllCalls { .. }
-            | Self::HasNoCalls { .. }
+            | Self::HasAllRequests { .. }
+            | Self::HasNoRequests { .. }
             | Self::Judged(_)
             | Self::ControlUnavailable
             | Self::NewerControl { .. }

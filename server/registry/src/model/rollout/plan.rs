@@ -43,7 +43,7 @@ pub struct Plan {
     pub if_no_data: IfNoData,
     /// Whether a bad canary is held instead of rolled back.
     pub report_only: bool,
-    /// The signals that do not count, or single methods of them, such as `successes:GET /items`.
+    /// The signals that do not count, or single methods of them, such as `success-rate:GET /items`.
     pub ignore: Vec<String>,
     /// Selectors of the instances' counters, each after `must-not-rise=` or `must-not-fall=`.
     pub counters: Vec<String>,

@@ -152,7 +152,7 @@ impl Registry {
 
     /// The conflict at one address, if it involves an instance of `service`.
     fn conflict_at(&self, service: &ServiceName, address: &Address) -> Option<AddressConflict> {
-        let gets_calls = |name: &ServiceName, instance: &Instance| {
+        let gets_requests = |name: &ServiceName, instance: &Instance| {
             let is_leaving = self
                 .service(name)
                 .is_none_or(|service| service.is_leaving(instance));
@@ -160,7 +160,7 @@ impl Registry {
         };
         let serving: Vec<_> = self
             .registered_at(address, Revision(0), Revision(u64::MAX))
-            .filter(|(name, instance)| gets_calls(name, instance))
+            .filter(|(name, instance)| gets_requests(name, instance))
             .collect();
 
         // A service may register the address of another service. That concerns the callers of

@@ -51,13 +51,13 @@ impl Registry {
     pub(crate) fn record_at(
         &mut self,
         at: Position,
-        what: String,
+        description: String,
         change: &Change,
     ) -> Arc<ClusterChange> {
         self.record(ClusterChange {
             revision: at.revision(),
             at_ms: change.at_ms,
-            what,
+            description,
             author: change.author.clone(),
             reason: change.reason.clone(),
         })

@@ -40,12 +40,12 @@ pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
 
     let rate = canary.mean()?;
     let is_elevated = rate > control.mean().unwrap_or(0.0) + MARGIN_MIN;
-    let is_beyond = is_elevated && Some(rate) > step.threshold();
+    let exceeds_threshold = is_elevated && Some(rate) > step.threshold();
     let mostly_fails = fault == Fault::Failure && rate >= 0.5;
 
     let doubt = if is_elevated && step.may_be_beyond() {
         Finding::NotProvenWithinThreshold
-    } else if is_beyond || mostly_fails {
+    } else if exceeds_threshold || mostly_fails {
         Finding::NotSignificant
     } else {
         return None;
@@ -85,7 +85,7 @@ impl Bake {
         let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + beyond_default.max(0.0);
 
         self.failures.merge(canary, weight);
-        self.allowed += (baseline + margin) * canary.all.calls * weight;
+        self.allowed += (baseline + margin) * canary.all.requests * weight;
     }
 
     /// The answer while the proof is not complete. It is complete when an upper confidence bound of
@@ -95,15 +95,19 @@ impl Bake {
         let rest = self.failures.without_outlier();
 
         // Most calls must succeed, however many the control fails.
-        let allowed = (self.allowed / all.calls).min(0.5);
+        let allowed = (self.allowed / all.requests).min(0.5);
         if rest.upper_bound() <= allowed {
             return None;
         }
 
         // Without any call, `allowed` is 0.5, which says nothing. The smallest margin is assumed
         // then.
-        let margin = if all.calls > 0.0 { allowed } else { MARGIN_MIN };
-        let calls = step.canary.all.calls;
+        let margin = if all.requests > 0.0 {
+            allowed
+        } else {
+            MARGIN_MIN
+        };
+        let requests = step.canary.all.requests;
         // By the rule of three, this many calls are needed even if none of them fails.
         let needed = 3.0 / margin.max(MARGIN_MIN);
         let rates =
@@ -117,12 +121,9 @@ impl Bake {
             return Some(Assessment::new(Classification::Inconclusive, finding));
         }
 
-        let finding = if calls < needed {
-            Finding::NoData(NoData::TooFewInBake {
-                requests: calls,
-                needed,
-            })
-        } else if all.calls == 0.0 {
+        let finding = if requests < needed {
+            Finding::NoData(NoData::TooFewInBake { requests, needed })
+        } else if all.requests == 0.0 {
             Finding::NoData(NoData::NoControlRequests)
         } else {
             Finding::Errors(Errors::NotProvenLow {
@@ -131,6 +132,6 @@ impl Bake {
                 limit: allowed,
             })
         };
-        Some(Assessment::new(Classification::TooFewCalls, finding))
+        Some(Assessment::new(Classification::TooFewRequests, finding))
     }
 }

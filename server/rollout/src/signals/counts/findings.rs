@@ -1,7 +1,7 @@
 //! Picks the numbers that explain a verdict about errors.
 
 use trimtab_load::rate::clearly_exceeds;
-use trimtab_proto::calls::method;
+use trimtab_proto::requests::method;
 
 use super::{Counts, State};
 use crate::assessment::{Assessment, Classification, Context};
@@ -15,7 +15,8 @@ impl Counts {
         let State { all, methods, .. } = &self.state;
         let mut named = methods.iter().filter(|(name, _)| *name != method::OTHER);
         let (name, _) = named.find(|(_, count)| {
-            let is_one_of_several = count.step.canary.all.calls < all.step.canary.all.calls / 2.0;
+            let is_one_of_several =
+                count.step.canary.all.requests < all.step.canary.all.requests / 2.0;
             is_one_of_several && count.step.excess() > all.step.excess().max(0.0) / 2.0
         })?;
         Some(name)
@@ -49,7 +50,7 @@ impl Counts {
                 .statuses
                 .of(method)
                 .iter()
-                .max_by_key(|row| row.sums.calls);
+                .max_by_key(|row| row.sums.requests);
             findings.push(Finding::Errors(Errors::InMethod {
                 method: method.to_owned(),
                 status: most.map(|row| row.status),
@@ -98,10 +99,10 @@ impl Counts {
         };
         let mut assessment = Assessment::new(Classification::Suspected, finding);
 
-        let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.calls;
+        let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.requests;
         // A drain is advised only if the other instances have had enough calls and look healthy.
         // Their first failures may have been left out as cold starts, so two are added.
-        if others.calls >= 30.0 && !clearly_exceeds(others.total + 2.0, tolerated) {
+        if others.requests >= 30.0 && !clearly_exceeds(others.total + 2.0, tolerated) {
             assessment.add(Finding::CanDrain(id.clone()));
         }
         Some(assessment)

@@ -6,47 +6,50 @@ use crate::finding::NoData;
 use crate::signals::count::Totals;
 
 /// A step is quiet if the canary cannot expect so many calls in its time, and has not had them yet.
-pub(crate) const QUIET_CALLS: f64 = 2_000.0;
+pub(crate) const QUIET_REQUESTS: f64 = 2_000.0;
 
 /// The calls that the canary needs. A release that fails 30% of its calls passes that many without
 /// a failure only once in 40,000 times.
-pub(crate) const CALLS_MIN: f64 = 30.0;
+pub(crate) const REQUESTS_MIN: f64 = 30.0;
 
 pub(super) fn is_quiet(context: &Context<'_>) -> bool {
     let step = context.step;
-    let expected = context.clock.mean_calls * f64::from(step.intervals) * step.part();
-    expected.max(context.calls.canary as f64) < QUIET_CALLS
+    let expected = context.clock.mean_requests * f64::from(step.intervals) * step.part();
+    expected.max(context.requests.canary as f64) < QUIET_REQUESTS
 }
 
 /// Returns why a low-traffic bake has too few requests to pass, if it does.
-pub(super) fn missing_calls(context: &Context<'_>, step: &Totals) -> Option<Assessment> {
+pub(super) fn missing_requests(context: &Context<'_>, step: &Totals) -> Option<Assessment> {
     let canary = step.canary.without_outlier();
     let control = step.control;
 
-    too_few_calls(context, canary.calls).or_else(|| {
-        (control.calls == 0.0)
-            .then(|| Assessment::new(Classification::TooFewCalls, NoData::NoControlRequests))
+    too_few_requests(context, canary.requests).or_else(|| {
+        (control.requests == 0.0)
+            .then(|| Assessment::new(Classification::TooFewRequests, NoData::NoControlRequests))
     })
 }
 
-/// Why a bake cannot pass with so many `calls` to the canary.
-pub(in crate::signals) fn too_few_calls(context: &Context<'_>, calls: f64) -> Option<Assessment> {
+/// Why a bake cannot pass with so many `requests` to the canary.
+pub(in crate::signals) fn too_few_requests(
+    context: &Context<'_>,
+    requests: f64,
+) -> Option<Assessment> {
     // A release that fails each call looks like a cold one at first, so the bake needs calls after
-    // the last such failure. The answer is `Inconclusive` and not `TooFewCalls`, so that it also
+    // the last such failure. The answer is `Inconclusive` and not `TooFewRequests`, so that it also
     // stops a plan that continues without data.
-    let later_calls = context.calls_after_cold_failure;
-    if context.cold_failures > 0 && (later_calls as f64) < CALLS_MIN {
+    let later_requests = context.requests_after_cold_failure;
+    if context.cold_failures > 0 && (later_requests as f64) < REQUESTS_MIN {
         let finding = NoData::TooFewSinceColdStart {
             failures: context.cold_failures,
-            requests: later_calls,
-            needed: CALLS_MIN,
+            requests: later_requests,
+            needed: REQUESTS_MIN,
         };
         return Some(Assessment::new(Classification::Inconclusive, finding));
     }
 
     let finding = NoData::TooFewInBake {
-        requests: calls,
-        needed: CALLS_MIN,
+        requests,
+        needed: REQUESTS_MIN,
     };
-    (calls < CALLS_MIN).then(|| Assessment::new(Classification::TooFewCalls, finding))
+    (requests < REQUESTS_MIN).then(|| Assessment::new(Classification::TooFewRequests, finding))
 }

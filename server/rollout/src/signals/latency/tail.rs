@@ -34,7 +34,7 @@ impl Tails {
         self.pending = Sides::from_fn(|side| self.pending[side].merge(*loads[side]));
         if Side::BOTH
             .iter()
-            .all(|side| self.pending[*side].latencies.calls() > 0)
+            .all(|side| self.pending[*side].latencies.requests() > 0)
         {
             self.window
                 .push_back((now, std::mem::take(&mut self.pending)));
@@ -79,7 +79,7 @@ impl Tails {
                 };
 
                 let whole = compare(0.0)?;
-                if !whole.metric.is_beyond {
+                if !whole.metric.exceeds_threshold {
                     return Some(whole);
                 }
 
@@ -92,7 +92,7 @@ impl Tails {
                 let added = plain.canary - plain.control * means.canary / means.control;
                 let left_out = (added / (whole.metric.threshold() - plain.control)).max(0.0);
                 let mut rest = compare(left_out)?;
-                if !rest.metric.is_beyond {
+                if !rest.metric.exceeds_threshold {
                     rest.remark = Some(Caveat::RequestMix);
                 }
 
@@ -126,7 +126,7 @@ impl Measured for Percentile<'_> {
     fn observations(&self, threshold: f64) -> Vec<Sides<f64>> {
         let threshold = Duration::from_micros((threshold * 1e3) as u64);
         let beyond = |load: &Load| {
-            load.latencies.calls_from(threshold) as f64 / load.latencies.calls() as f64
+            load.latencies.requests_from(threshold) as f64 / load.latencies.requests() as f64
         };
         let window = self.tails.window.iter();
         window

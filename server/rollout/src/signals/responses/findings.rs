@@ -1,6 +1,6 @@
 //! Picks the response features that explain a verdict.
 
-use super::{Responses, StepTotals, Trait, is_field};
+use super::{Feature, Responses, StepTotals, is_field};
 use crate::assessment::{Assessment, Classification};
 use crate::finding::{Finding, NoData, Response};
 use crate::sides::Sides;
@@ -11,16 +11,16 @@ impl Responses {
     pub(super) fn report_loss(
         &self,
         classification: Classification,
-        lost: Trait<'_>,
+        lost: Feature<'_>,
     ) -> Assessment {
-        let Trait { method, name, .. } = lost;
+        let Feature { method, name, .. } = lost;
         let step = &lost.count.step;
         let lacking = Sides::new(step.canary.all.mean(), step.control.mean());
         let finding = Response::Lost {
             method: method.to_owned(),
             feature: name.to_owned(),
             lacking: lacking.both(),
-            samples: lost.count.all_steps.calls,
+            samples: lost.count.all_steps.requests,
             status: lost.status,
         };
         let mut assessment = Assessment::new(classification, finding);

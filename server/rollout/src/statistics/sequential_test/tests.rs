@@ -8,12 +8,17 @@ use super::*;
 /// Each side is a pair of its faults and its calls.
 fn add(test: &mut SequentialTest, canary: &Value, control: &Value) {
     let tally = |pair: &Value| {
-        let [faults, calls] = [0, 1].map(|index| pair[index].as_f64().unwrap_or(0.0));
-        Tally::new(faults, calls)
+        let [faults, requests] = [0, 1].map(|index| pair[index].as_f64().unwrap_or(0.0));
+        Tally::new(faults, requests)
     };
     let (canary, control) = (tally(canary), tally(control));
-    let calls = Sides::new(canary.calls, control.calls);
-    test.add(Threshold::new(1.5, 0.001), &canary.into(), control, calls);
+    let requests = Sides::new(canary.requests, control.requests);
+    test.add(
+        Threshold::new(1.5, 0.001),
+        &canary.into(),
+        control,
+        requests,
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Releases that are worse than their controls.
 
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_rollout::finding::{Finding, Mean, Quantity};
 
 use super::Verdict::{Held, RolledBack};
@@ -22,8 +22,10 @@ const P99_LATENCY: Expected = Has(finding!(Finding::Mean(Mean::Beyond(
     Quantity::Percentile("p99"),
     _
 ))));
-const CAN_IGNORE_M1: Expected = Has(finding!(Finding::CanIgnore { signal: "successes", detail }
-    if detail.as_deref() == Some("GET /m1")));
+const CAN_IGNORE_M1: Expected = Has(
+    finding!(Finding::CanIgnore { signal: "success-rate", detail }
+    if detail.as_deref() == Some("GET /m1")),
+);
 
 #[rustfmt::skip]
 pub(crate) static CASES: &[Case] = &[
@@ -87,7 +89,7 @@ pub(crate) static CASES: &[Case] = &[
         call.ms += 500.0 * f64::from(call.is_canary && call.draw < 0.02);
     }),
     Case {
-        calls_per_second: |_| 200.0,
+        requests_per_second: |_| 200.0,
         ..case("2% of the calls take 100 ms longer", RolledBack(10.0), P99_LATENCY, |call| {
             call.ms += 100.0 * f64::from(call.is_canary && call.draw < 0.02);
         })
@@ -155,8 +157,8 @@ pub(crate) static CASES: &[Case] = &[
         ..case("ships, and is then ten times as slow", RolledBack(35.0), MEAN_LATENCY, |call| {
             let is_slow = call.at.shipped_for > Some(2.0);
             call.slow_if(call.is_canary && is_slow, 10.0);
-            // The control has been idle, and `earlier_calls` begins again then.
-            call.answer_if(!call.is_canary && is_slow && call.earlier_calls < 3, 500);
+            // The control has been idle, and `earlier_requests` begins again then.
+            call.answer_if(!call.is_canary && is_slow && call.earlier_requests < 3, 500);
         })
     },
     Case {

@@ -1,7 +1,7 @@
 //! Healthy releases in services that make them look bad.
 
 use trimtab_load::rate::Fault;
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_registry::rollout::NotificationKind::SteppedBack;
 use trimtab_rollout::finding::{Errors, Finding};
 
@@ -10,7 +10,7 @@ use super::{Case, MEDIAN_MS, case, with_user};
 use crate::findings::Expected::{self, Any, Drain, Has, Text};
 use crate::findings::finding;
 
-const PASSED: Expected = Text("it has passed in failures, successes, restarts, latency");
+const PASSED: Expected = Text("it has passed in error-rate, success-rate, restarts, latency");
 const FIRST_INSTANCE_FAILS: Expected = Has(
     finding!(Finding::Errors(Errors::InInstance { fault: Fault::Failure, instance, zone, .. })
         if instance.as_str() == "v2-0" && zone == "z0"),
@@ -60,7 +60,7 @@ pub(crate) static CASES: &[Case] = &[
         call.slow_if(is_new, 15.0);
     }),
     Case {
-        plan: |plan| plan.ignore.push("successes:get /m1/".to_owned()),
+        plan: |plan| plan.ignore.push("success-rate:get /m1/".to_owned()),
         watched_until: 25.0,
         ..case("removes a method, with --ignore", Shipped, PASSED, |call| {
             let is_old = call.is_of_rare_method(0.6);
@@ -73,7 +73,7 @@ pub(crate) static CASES: &[Case] = &[
         ..case("is four times as slow, with --threshold", Shipped, PASSED, |call| call.slow_if(call.is_canary, 4.0))
     },
     Case {
-        plan: |plan| plan.thresholds.push("failures=+5%".to_owned()),
+        plan: |plan| plan.thresholds.push("error-rate=+5%".to_owned()),
         ..case("fails 2%, with --threshold", Shipped, PASSED, |call| call.answer_if(call.is_canary && call.draw < 0.02, 500))
     },
     case("is identical, with 20 methods and rare downloads", Shipped, PASSED, |call| {
@@ -108,7 +108,7 @@ pub(crate) static CASES: &[Case] = &[
         ..case("both releases answer 4% with 404", Shipped, PASSED, |call| call.answer_if(call.draw < 0.04, 404))
     },
     Case {
-        calls_per_second: |at| if at.shipped_for > Some(2.0) { 60.0 } else { 20.0 },
+        requests_per_second: |at| if at.shipped_for > Some(2.0) { 60.0 } else { 20.0 },
         also: |end| !end.notifications.contains(&SteppedBack),
         watched_until: 35.0,
         ..case("ships, and a scanner asks for missing pages", Shipped, PASSED, |call| {
@@ -123,7 +123,7 @@ pub(crate) static CASES: &[Case] = &[
     }),
     Case {
         also: |end| !end.notifications.contains(&SteppedBack),
-        ..case("the control has a few long exports in the first step", Shipped, Text("it has passed in failures"), |call| {
+        ..case("the control has a few long exports in the first step", Shipped, Text("it has passed in error-rate"), |call| {
             if (0.2..0.3).contains(&call.at.minute) && call.is_of_rare_method(0.04) {
                 call.ms = 120_000.0;
             }
@@ -133,14 +133,14 @@ pub(crate) static CASES: &[Case] = &[
         call.slow_if((6.0..7.5).contains(&call.at.minute), 4.0);
     }),
     Case {
-        calls_per_second: |at| if at.shipped_for.is_some_and(|minutes| (2.0..12.0).contains(&minutes)) { 60.0 } else { 20.0 },
+        requests_per_second: |at| if at.shipped_for.is_some_and(|minutes| (2.0..12.0).contains(&minutes)) { 60.0 } else { 20.0 },
         watched_until: 40.0,
         ..case("ships, and three times the calls overload it", Shipped, Any, |call| call.slow_if(call.load > 15.0, 12.0))
     },
     Case {
         seconds_before: 20,
         also: |end| !end.notifications.contains(&SteppedBack),
-        ..case("has long polls, and began 20 s ago", Shipped, Text("it has passed in failures"), |call| {
+        ..case("has long polls, and began 20 s ago", Shipped, Text("it has passed in error-rate"), |call| {
             // The first polls end 25 s after the service has begun.
             if call.is_of_rare_method(0.02 * f64::from(call.at.minute > 0.0)) {
                 call.ms = 25_000.0;
@@ -173,13 +173,13 @@ pub(crate) static CASES: &[Case] = &[
         call.answer_if(call.is_canary && call.instance == 0 && call.draw < 0.1, 500);
     }),
     Case {
-        calls_per_second: |_| 10.0,
+        requests_per_second: |_| 10.0,
         ..case("has a cold cache for 300 calls", Shipped, PASSED, |call| {
-            call.slow_if(call.is_canary && call.earlier_calls < 300, 5.0);
+            call.slow_if(call.is_canary && call.earlier_requests < 300, 5.0);
         })
     },
     case("is a JVM that compiles its code", Shipped, PASSED, |call| {
-        let calls = call.earlier_calls as f64;
-        call.slow_if(call.is_canary, 1.0 + 50.0 / (1.0 + calls).powi(2) + 3.0 * (-calls / 250.0).exp());
+        let requests = call.earlier_requests as f64;
+        call.slow_if(call.is_canary, 1.0 + 50.0 / (1.0 + requests).powi(2) + 3.0 * (-requests / 250.0).exp());
     }),
 ];

@@ -6,7 +6,7 @@ use prost::Message as _;
 use trimtab_load::history::History;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums};
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_registry::command::{Change, Command, MoveRollout, Target};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::outcome::Outcome;
@@ -210,21 +210,21 @@ impl Team {
             }
 
             let instances = self.log.group(name);
-            let requests = u64::from(weight) / 50 / instances.len() as u64;
+            let total = u64::from(weight) / 50 / instances.len() as u64;
             let errors = if self.builds[name] == Build::Bad {
-                requests * 3 / 10
+                total * 3 / 10
             } else {
                 0
             };
             for instance in instances {
-                for (status, calls) in
-                    [(Status::OK, requests - errors), (Status::http(500), errors)]
+                for (status, requests) in
+                    [(Status::OK, total - errors), (Status::http(500), errors)]
                 {
                     let sums = Sums {
-                        calls,
-                        micros: 20_000 * calls,
+                        requests,
+                        micros: 20_000 * requests,
                         body_micros: 0,
-                        bytes: 300 * calls,
+                        bytes: 300 * requests,
                     };
                     count(
                         &mut load,

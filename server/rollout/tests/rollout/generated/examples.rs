@@ -8,9 +8,9 @@ use super::service::{Autoscaler, Effect, Fault, Peak, Place, Service};
 
 const SEEDS: u64 = 5;
 
-fn service(calls_per_second: f64) -> Service {
+fn service(requests_per_second: f64) -> Service {
     Service {
-        calls_per_second,
+        requests_per_second,
         instances: 4,
         utilization: 0.5,
         speed_spread: 0.05,
@@ -72,10 +72,10 @@ fn peak_after_shipping_does_not_go_to_an_old_release_that_was_scaled_down() {
 
 #[test]
 fn old_release_that_breaks_in_the_bake_does_not_get_the_calls_back() {
-    for calls_per_second in [0.5, 2.0, 10.0] {
+    for requests_per_second in [0.5, 2.0, 10.0] {
         let service = Service {
             fault: fault(Place::Control, errors(0.3), 6.0),
-            ..service(calls_per_second)
+            ..service(requests_per_second)
         };
         check(&service, Outcome::has_shipped);
     }

@@ -43,7 +43,7 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         traffic.interval(log, at)
     });
 
-    let minutes_to_undo = (300.0 / service.calls_per_second / 60.0).max(5.0);
+    let minutes_to_undo = (300.0 / service.requests_per_second / 60.0).max(5.0);
     let mut mistakes: Vec<Mistake> = Vec::new();
     let mut outcome = Outcome {
         is_script: run.log.rollout().is_bake(),

@@ -14,7 +14,7 @@ pub(super) const HEAD: &str = "| Outcome | Services | Rollout | Script |\n|---|-
 const ROWS: &[Row] = &[
     Row("A step back or rollback does lasting harm", |_| true, Part(|outcome| outcome.harmful_move.is_some())),
     Row("Nothing is broken, but the job is held", Rollout::has_no_trouble, Part(is_job_held)),
-    Row("The same, at 1 req/s or more", |run| run.has_no_trouble() && run.service.calls_per_second >= 1.0, Part(is_job_held)),
+    Row("The same, at 1 req/s or more", |run| run.has_no_trouble() && run.service.requests_per_second >= 1.0, Part(is_job_held)),
     Row("A healthy release is rolled back, whatever else is broken", Rollout::has_healthy_release, Part(Outcome::is_rolled_back)),
     Row("Error rate of 30% or more: reaches 100%", |run| run.fails(0.3..2.0), Part(Outcome::has_shipped)),
     Row("Error rate of 30% or more: median requests harmed", |run| run.fails(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),

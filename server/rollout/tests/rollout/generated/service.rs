@@ -11,7 +11,7 @@ use trimtab_registry::rollout::IfNoData;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
-    pub(crate) calls_per_second: f64,
+    pub(crate) requests_per_second: f64,
     /// The instances of each release at the start.
     pub(crate) instances: usize,
     /// The part of one release's capacity that all usual calls need.
@@ -89,7 +89,7 @@ impl Service {
     pub(crate) fn draw(seed: u64) -> Self {
         let random = &mut SmallRng::seed_from_u64(seed);
         Self {
-            calls_per_second: log_uniform(random, 0.02..1_000.0),
+            requests_per_second: log_uniform(random, 0.02..1_000.0),
             instances: random.random_range(1..=10),
             utilization: random.random_range(0.1..0.6),
             speed_spread: random.random_range(0.0..0.1),
@@ -120,13 +120,13 @@ impl Service {
 
     /// The calls that an instance can serve in a second. Even a quiet service has real machines.
     pub(crate) fn capacity(&self) -> f64 {
-        (self.calls_per_second / self.instances as f64 / self.utilization).max(1.0)
+        (self.requests_per_second / self.instances as f64 / self.utilization).max(1.0)
     }
 
     pub(crate) fn rate_at(&self, minute: f64) -> f64 {
         match &self.peak {
-            Some(peak) if peak.minutes.contains(&minute) => peak.factor * self.calls_per_second,
-            _ => self.calls_per_second,
+            Some(peak) if peak.minutes.contains(&minute) => peak.factor * self.requests_per_second,
+            _ => self.requests_per_second,
         }
     }
 }

@@ -7,7 +7,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums};
-use trimtab_proto::calls::Status;
+use trimtab_proto::requests::Status;
 use trimtab_registry::instance::Instance;
 
 use super::service::{Autoscaler, Effect, Place, Service};
@@ -52,12 +52,12 @@ struct Release {
     open_streams: u64,
     /// Other in-flight requests, by the interval in which they complete. They stay with this
     /// release when traffic shifts.
-    requests: BTreeMap<i64, Vec<(Instance, Row)>>,
+    pending_requests: BTreeMap<i64, Vec<(Instance, Row)>>,
 }
 
 struct Machine {
     speed: f64,
-    calls: u64,
+    requests: u64,
 }
 
 /// What an instance does with a call.
@@ -80,10 +80,10 @@ impl<'a> Traffic<'a> {
             needed: VecDeque::from([service.instances; SCALE_DOWN_INTERVALS]),
             streams: BTreeMap::new(),
             open_streams: 0,
-            requests: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
         });
         for warm in &mut releases[0].machines {
-            warm.calls = 10_000;
+            warm.requests = 10_000;
         }
 
         Self {
@@ -182,8 +182,8 @@ impl<'a> Traffic<'a> {
         for side in 0..2 {
             let instances = log.group(self.releases[side].group);
             for (machine, instance) in instances.iter().enumerate() {
-                let mut rows = self.calls(side, machine, at, true, active_seconds);
-                rows.extend(self.calls(
+                let mut rows = self.requests(side, machine, at, true, active_seconds);
+                rows.extend(self.requests(
                     side,
                     machine,
                     at,
@@ -207,7 +207,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// The calls that begin at one instance within some seconds.
-    fn calls(
+    fn requests(
         &mut self,
         side: usize,
         machine: usize,
@@ -245,8 +245,8 @@ impl<'a> Traffic<'a> {
             let mut left = poisson(&mut self.random, expected * part);
             let batch = left.div_ceil(DRAWS_MAX);
             while left > 0 {
-                let fails_cold = Some(machine.calls) < self.service.cold_failures;
-                let calls = if fails_cold { 1 } else { batch.min(left) };
+                let fails_cold = Some(machine.requests) < self.service.cold_failures;
+                let requests = if fails_cold { 1 } else { batch.min(left) };
                 let ms = median_ms
                     * behaviour.slowness
                     * machine.coldness(self.service)
@@ -266,14 +266,14 @@ impl<'a> Traffic<'a> {
                     },
                     set: self.service.heavy_user.and(Some(set)),
                     sums: Sums {
-                        calls,
-                        micros: calls * (1e3 * ms) as u64,
+                        requests,
+                        micros: requests * (1e3 * ms) as u64,
                         body_micros: 0,
-                        bytes: 300 * calls,
+                        bytes: 300 * requests,
                     },
                 });
-                machine.calls += calls;
-                left -= calls;
+                machine.requests += requests;
+                left -= requests;
             }
         }
         rows
@@ -290,7 +290,7 @@ impl<'a> Traffic<'a> {
 
         for side in 0..2 {
             let [heavy, others] = self.parts(&self.releases[side], at.share);
-            let load = (heavy + others) * service.rate_at(at.minute) / service.calls_per_second;
+            let load = (heavy + others) * service.rate_at(at.minute) / service.requests_per_second;
             let release = &mut self.releases[side];
             let least = if release.is_canary {
                 service.instances
@@ -327,17 +327,17 @@ impl<'a> Traffic<'a> {
 impl Release {
     /// Starts the requests in `row`, `offset` seconds into the interval `now`.
     fn send(&mut self, instance: &Instance, row: Row, now: i64, offset: f64) {
-        let seconds = row.sums.micros as f64 / 1e6 / row.sums.calls as f64;
+        let seconds = row.sums.micros as f64 / 1e6 / row.sums.requests as f64;
         let end = now + ((offset + seconds) / INTERVAL_SECONDS) as i64;
-        self.requests
+        self.pending_requests
             .entry(end)
             .or_default()
             .push((instance.clone(), row));
     }
 
     fn open_stream(&mut self, instance: &Instance, mut row: Row, now: i64, seconds: f64) {
-        row.sums.body_micros = row.sums.calls * (1e6 * seconds) as u64;
-        self.open_streams += row.sums.calls;
+        row.sums.body_micros = row.sums.requests * (1e6 * seconds) as u64;
+        self.open_streams += row.sums.requests;
         let end = now + (seconds / INTERVAL_SECONDS) as i64;
         self.streams
             .entry(end)
@@ -347,11 +347,11 @@ impl Release {
 
     /// Reports the requests and streams that complete in this interval, and the time in flight.
     fn report(&mut self, load: &mut ServiceLoad, now: i64) {
-        for (instance, row) in self.requests.remove(&now).unwrap_or_default() {
+        for (instance, row) in self.pending_requests.remove(&now).unwrap_or_default() {
             count(load, &instance, "GET /items", row);
         }
         for (instance, row) in self.streams.remove(&now).unwrap_or_default() {
-            self.open_streams -= row.sums.calls;
+            self.open_streams -= row.sums.requests;
             count(load, &instance, "GET /events", row);
         }
 
@@ -365,14 +365,14 @@ impl Machine {
     fn new(service: &Service, random: &mut SmallRng) -> Self {
         Self {
             speed: 1.0 + service.speed_spread * random.random_range(-1.0..1.0),
-            calls: 0,
+            requests: 0,
         }
     }
 
     /// How many times as long its next call takes, because its caches are still empty.
     fn coldness(&self, service: &Service) -> f64 {
         match service.cold_failures {
-            Some(_) => 1.0 + 4.0 * (-(self.calls as f64) / 5.0).exp(),
+            Some(_) => 1.0 + 4.0 * (-(self.requests as f64) / 5.0).exp(),
             None => 1.0,
         }
     }

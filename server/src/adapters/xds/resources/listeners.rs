@@ -11,9 +11,9 @@ use trimtab_proto::xds::v1::{
 };
 
 use super::{Resource, address, http_options, matchers, same_stream, sticky};
-use crate::adapters::xds::call_stats::config::{self as call_stats, extension};
 use crate::adapters::xds::edge_config::EdgeConfig;
 use crate::adapters::xds::names::{EDGE_ROUTE, Type};
+use crate::adapters::xds::request_stats::config::{self as request_stats, extension};
 
 const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router";
 const CONNECTION_MANAGER: &str = "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
@@ -111,9 +111,9 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
         filters.push(sticky::filter());
     }
 
-    if edge.exports_calls {
-        filters.push(call_stats::filter(edge));
-        manager["access_log"] = json!(call_stats::loggers(edge));
+    if edge.exports_requests {
+        filters.push(request_stats::filter(edge));
+        manager["access_log"] = json!(request_stats::loggers(edge));
         manager["access_log_options"] = json!({ "access_log_flush_interval": "1s" });
     }
     filters.push(extension(

@@ -146,7 +146,7 @@ fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfi
         }
     }
 
-    if edge.exports_calls {
+    if edge.exports_requests {
         details::add(&mut virtual_host.routes, host);
     }
     virtual_host

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use trimtab_proto::xds::v1::{DataSource, LuaPerRoute};
 
 use super::LUA_PER_ROUTE;
-use crate::adapters::xds::call_stats::config::extension;
 use crate::adapters::xds::edge_config::Sticky;
+use crate::adapters::xds::request_stats::config::extension;
 
 const FILTER: &str = "trimtab.sticky";
 

@@ -445,7 +445,7 @@ proptest! {
                 _ => false,
             };
             prop_assert!(caller.can_call(), "{:?} {:?}", caller.route, caller.clusters);
-            prop_assert!(!(is_whole && caller.has_failed_calls));
+            prop_assert!(!(is_whole && caller.has_failed_requests));
         }
         caller.settle(START);
         prop_assert!(caller.can_call());

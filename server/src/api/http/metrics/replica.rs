@@ -72,7 +72,7 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         .iter()
         .map(|mass_expiry| u64::from(mass_expiry.delayed));
     for (name, help, value) in [
-        ("leads", "1 on the leader", u64::from(leads)),
+        ("is_leader", "1 on the leader", u64::from(leads)),
         (
             "caught_up",
             "1 after the replica has caught up since its start",
@@ -84,17 +84,17 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
             (!status.halted.is_empty()).into(),
         ),
         (
-            "term",
+            "raft_term",
             "Raft term, which increases with each election",
             status.term,
         ),
         (
-            "commit_index",
+            "raft_commit_index",
             "Last committed log position",
             status.commit_index,
         ),
         (
-            "applied_index",
+            "raft_applied_index",
             "Last applied log position: the newest revision that it serves",
             status.applied_index,
         ),
@@ -131,9 +131,9 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
             status.data_bytes,
         ),
         (
-            "plain_text",
+            "plaintext_enabled",
             "1 if other machines can connect without TLS, and then have all rights",
-            status.accepts_plain_text.into(),
+            status.accepts_plaintext.into(),
         ),
     ] {
         registry.register(name, help, gauge(value));
@@ -146,16 +146,20 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
 
     if let Some(certificates) = &status.certificates {
         let ends = Family::<Label, Gauge>::default();
-        for (owner, at) in [("replica", certificates.ends), ("ca", certificates.ca_ends)] {
-            ends.get_or_create(&[("of", owner)]).set(signed(at));
+        for (owner, at) in [
+            ("replica", certificates.expires_at),
+            ("ca", certificates.ca_expires_at),
+        ] {
+            ends.get_or_create(&[("certificate", owner)])
+                .set(signed(at));
         }
         let help = "When the certificate of the replica and its CA end, in seconds since 1970";
-        registry.register("certificate_ends_seconds", help, ends);
+        registry.register("certificate_expiration_timestamp_seconds", help, ends);
 
         let clients = certificates.clients.iter();
         let connections = clients.map(|client| u64::from(client.connections)).sum();
         let help = "Connections of clients whose certificate ends soon, and identities that are refused because it has expired";
-        registry.register("ending_certificates", help, gauge(connections));
+        registry.register("expiring_client_certificates", help, gauge(connections));
     }
 }
 
@@ -163,7 +167,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     let parts = &metrics.parts;
     let caller_stats = parts.callers.connected.caller_stats();
     let help = "xDS callers that rejected the last response and use an older one";
-    registry.register("refusing_callers", help, gauge(caller_stats.refusing));
+    registry.register("xds_nacking_callers", help, gauge(caller_stats.refusing));
 
     let callers = Family::<Label, Gauge>::default();
     // A protocol without callers has the value 0, so that queries always find its series.
@@ -180,15 +184,15 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     registry.register("callers", help, callers);
 
     let help = "Responses that xDS callers rejected";
-    registry.register("refusals", help, ConstCounter::new(caller_stats.refusals));
+    registry.register("xds_nacks", help, ConstCounter::new(caller_stats.refusals));
     registry.register(
-        "dns_answers",
+        "dns_responses",
         "Answers by DNS",
         parts.callers.dns_responses.clone(),
     );
     let help = "Requests that the replica refused, and connections that it closed";
     registry.register(
-        "refused",
+        "rejections",
         help,
         metrics.parts.net.admission.refusals.0.clone(),
     );

@@ -12,7 +12,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use trimtab_proto::HIDDEN_AFTER;
-use trimtab_proto::internal::v1::{CallTotals, LoadTotals, ServiceLoadTotals, TablePeriod};
+use trimtab_proto::internal::v1::{LoadTotals, RequestTotals, ServiceLoadTotals, TablePeriod};
 use trimtab_proto::latency::BOUNDS_US;
 use trimtab_proto::v1::{DescribeResponse, GroupStatus};
 use trimtab_registry::name::ServiceName;
@@ -38,12 +38,12 @@ const NO_GROUP: &str = "";
 type Labels = Vec<(&'static str, String)>;
 
 /// The reported calls, by the names of the service and the group.
-struct CallsByGroup<'a>(HashMap<(&'a str, &'a str), &'a CallTotals>);
+struct RequestsByGroup<'a>(HashMap<(&'a str, &'a str), &'a RequestTotals>);
 
 /// The labels of one group, and the calls to that group.
-struct GroupCalls {
+struct GroupRequests {
     labels: Labels,
-    totals: CallTotals,
+    totals: RequestTotals,
 }
 
 /// Decides which services keep their metrics if there are more than [`SERVICES_MAX`]. The fields
@@ -52,7 +52,7 @@ struct GroupCalls {
 struct Importance {
     has_alarms: bool,
     has_rollout: bool,
-    has_calls: bool,
+    has_requests: bool,
     /// Callers count even without recent calls. Otherwise the series of a service that is rarely
     /// called would disappear between its calls.
     has_callers: bool,
@@ -61,12 +61,14 @@ struct Importance {
 /// The name of a metric, its help text, and how to read its value.
 type Definition<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
-const COUNTERS: [Definition<CallTotals, u64>; 7] = [
-    ("group_calls", "Calls that followed the weights", |totals| {
-        totals.calls
-    }),
+const COUNTERS: [Definition<RequestTotals, u64>; 7] = [
     (
-        "group_failed_calls",
+        "group_requests",
+        "Calls that followed the weights",
+        |totals| totals.requests,
+    ),
+    (
+        "group_failed_requests",
         "Calls that followed the weights and failed",
         |totals| totals.errors,
     ),
@@ -79,28 +81,30 @@ const COUNTERS: [Definition<CallTotals, u64>; 7] = [
         totals.redirects
     }),
     (
-        "group_cancelled_calls",
+        "group_canceled_requests",
         "Calls that their callers gave up early. They are not among the calls",
         |totals| totals.cancelled,
     ),
     (
-        "group_retried_calls",
+        "group_retried_requests",
         "Failed attempts that the client crate has retried",
         |totals| totals.retried,
     ),
     (
-        "group_unreachable_calls",
+        "group_unreachable_requests",
         "Calls for the group whose caller could use none of its instances",
         |totals| totals.unreachable,
     ),
 ];
 
-const DIRECT_COUNTERS: [Definition<CallTotals, u64>; 2] = [
-    ("group_direct_calls", "Calls by rule or by name", |totals| {
-        totals.calls
-    }),
+const DIRECT_COUNTERS: [Definition<RequestTotals, u64>; 2] = [
     (
-        "group_direct_failed_calls",
+        "group_direct_requests",
+        "Calls by rule or by name",
+        |totals| totals.requests,
+    ),
+    (
+        "group_direct_failed_requests",
         "Calls by rule or by name that failed",
         |totals| totals.errors,
     ),
@@ -111,7 +115,7 @@ const GAUGES: [Definition<DescribeResponse, u32>; 2] = [
         service.callers
     }),
     (
-        "service_callers_behind",
+        "service_lagging_callers",
         "Callers that use an older route",
         |service| service.callers.saturating_sub(service.callers_confirmed),
     ),
@@ -140,7 +144,7 @@ impl ServiceMetrics {
             )
         });
         let help = "The weight of the group, from 0 to 1";
-        gauges(encoder, "group_intended_share_ratio", help, shares)?;
+        gauges(encoder, "group_weight_ratio", help, shares)?;
 
         let mut instances = Vec::new();
         for (service, group) in groups(services) {
@@ -181,7 +185,7 @@ impl ServiceMetrics {
         )
     }
 
-    fn encode_calls(
+    fn encode_requests(
         &self,
         encoder: &mut DescriptorEncoder<'_>,
         services: &[&DescribeResponse],
@@ -195,21 +199,21 @@ impl ServiceMetrics {
             &names,
             TablePeriod::Unspecified,
         );
-        let weighted = CallsByGroup::new(&reported.services, |service| &service.by_weight);
-        let direct = CallsByGroup::new(&reported.services, |service| &service.by_name);
+        let weighted = RequestsByGroup::new(&reported.services, |service| &service.by_weight);
+        let direct = RequestsByGroup::new(&reported.services, |service| &service.by_name);
 
-        let weighted_calls = weighted.with_labels(services);
-        encode_group_counters(encoder, &COUNTERS, &weighted_calls)?;
+        let weighted_requests = weighted.with_labels(services);
+        encode_group_counters(encoder, &COUNTERS, &weighted_requests)?;
         encode_group_counters(encoder, &DIRECT_COUNTERS, &direct.with_labels(services))?;
 
         let no_instance = services.iter().map(|service| {
-            let calls = weighted.get(&service.service, NO_GROUP).calls;
-            (service_labels(service), calls)
+            let requests = weighted.get(&service.service, NO_GROUP).requests;
+            (service_labels(service), requests)
         });
         let help = "Calls that failed because they found no instance";
-        counters(encoder, "service_no_instance_calls", help, no_instance)?;
+        counters(encoder, "service_no_instance_requests", help, no_instance)?;
 
-        encode_latencies(encoder, &weighted_calls)
+        encode_latencies(encoder, &weighted_requests)
     }
 }
 
@@ -239,7 +243,7 @@ impl Collector for ServiceMetrics {
 
         encode_alarms_and_rollouts(&mut encoder, &services)?;
         self.encode_state(&mut encoder, &services)?;
-        self.encode_calls(&mut encoder, &services)
+        self.encode_requests(&mut encoder, &services)
     }
 }
 
@@ -248,18 +252,18 @@ impl Importance {
         Importance {
             has_alarms: !service.alarms.is_empty(),
             has_rollout: service.rollout.is_some(),
-            has_calls: service.totals.is_some_and(|totals| totals.calls > 0),
+            has_requests: service.totals.is_some_and(|totals| totals.requests > 0),
             has_callers: service.callers > 0,
         }
     }
 }
 
-impl<'a> CallsByGroup<'a> {
+impl<'a> RequestsByGroup<'a> {
     /// Indexes the rows that `rows` selects from each service.
     fn new(
         services: &'a [ServiceLoadTotals],
         rows: fn(&ServiceLoadTotals) -> &[LoadTotals],
-    ) -> CallsByGroup<'a> {
+    ) -> RequestsByGroup<'a> {
         let mut by_group = HashMap::new();
         for service in services {
             for row in rows(service) {
@@ -270,22 +274,22 @@ impl<'a> CallsByGroup<'a> {
                 }
             }
         }
-        CallsByGroup(by_group)
+        RequestsByGroup(by_group)
     }
 
     /// The calls to a group. A group without reports gets zeros, because Prometheus misses the
     /// first increase of a counter that it has not seen at 0.
-    fn get(&self, service: &str, group: &str) -> CallTotals {
+    fn get(&self, service: &str, group: &str) -> RequestTotals {
         match self.0.get(&(service, group)) {
             Some(&totals) => totals.clone(),
-            None => CallTotals::default(),
+            None => RequestTotals::default(),
         }
     }
 
     /// The labels and the calls of each group of `services`.
-    fn with_labels(&self, services: &[&DescribeResponse]) -> Vec<GroupCalls> {
+    fn with_labels(&self, services: &[&DescribeResponse]) -> Vec<GroupRequests> {
         groups(services)
-            .map(|(service, group)| GroupCalls {
+            .map(|(service, group)| GroupRequests {
                 labels: group_labels(service, group),
                 totals: self.get(&service.service, &group.name),
             })
@@ -296,11 +300,11 @@ impl<'a> CallsByGroup<'a> {
 /// Encodes each of the defined counters, with one series for each group.
 fn encode_group_counters(
     encoder: &mut DescriptorEncoder<'_>,
-    definitions: &[Definition<CallTotals, u64>],
-    calls: &[GroupCalls],
+    definitions: &[Definition<RequestTotals, u64>],
+    requests: &[GroupRequests],
 ) -> fmt::Result {
     for (name, help, value) in definitions {
-        let values = calls
+        let values = requests
             .iter()
             .map(|group| (group.labels.clone(), value(&group.totals)));
         counters(encoder, name, help, values)?;
@@ -309,12 +313,15 @@ fn encode_group_counters(
 }
 
 /// Encodes a histogram for each group whose callers report latencies.
-fn encode_latencies(encoder: &mut DescriptorEncoder<'_>, calls: &[GroupCalls]) -> fmt::Result {
-    let name = "group_call_duration_seconds";
+fn encode_latencies(
+    encoder: &mut DescriptorEncoder<'_>,
+    requests: &[GroupRequests],
+) -> fmt::Result {
+    let name = "group_request_duration_seconds";
     let help = "Time until the response headers of successful calls, if callers report it";
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
 
-    for GroupCalls { labels, totals } in calls {
+    for GroupRequests { labels, totals } in requests {
         if totals.latency_buckets.is_empty() {
             continue;
         }

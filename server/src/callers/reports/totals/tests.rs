@@ -3,7 +3,7 @@
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::v1::{CallCount, MethodCalls};
+use trimtab_proto::v1::{MethodRequests, RequestCount};
 
 use super::*;
 
@@ -28,13 +28,13 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn calls(calls: u64, errors: u64, age_ms: u64) -> Load {
+fn requests(requests: u64, errors: u64, age_ms: u64) -> Load {
     Load {
-        calls,
+        requests,
         errors,
-        latency_total: Duration::from_millis(calls),
-        latencies: Latencies::from_counts(&[0, calls as u32]).expect("few"),
-        last_call_age: Some(Duration::from_millis(age_ms)),
+        latency_total: Duration::from_millis(requests),
+        latencies: Latencies::from_counts(&[0, requests as u32]).expect("few"),
+        last_request_age: Some(Duration::from_millis(age_ms)),
         ..Load::default()
     }
 }
@@ -51,17 +51,17 @@ fn recent(reports: &Reports, now: u64) -> ServiceLoad {
 #[test]
 fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
     let reports = Reports::default();
-    reports.report(at(100), None, [(subject(v1()), calls(10, 1, 500))]);
-    reports.report(at(105), None, [(subject(v1()), calls(5, 0, 100))]);
-    assert_eq!(recent(&reports, 106).groups[&v1()], calls(15, 1, 1_100));
-    assert_eq!(recent(&reports, 112).groups[&v1()], calls(5, 0, 7_100));
-    assert_eq!(recent(&reports, 300).groups[&v1()], calls(0, 0, 195_100));
+    reports.report(at(100), None, [(subject(v1()), requests(10, 1, 500))]);
+    reports.report(at(105), None, [(subject(v1()), requests(5, 0, 100))]);
+    assert_eq!(recent(&reports, 106).groups[&v1()], requests(15, 1, 1_100));
+    assert_eq!(recent(&reports, 112).groups[&v1()], requests(5, 0, 7_100));
+    assert_eq!(recent(&reports, 300).groups[&v1()], requests(0, 0, 195_100));
     let totals = reports
         .totals(at(300), &[catalog()], TablePeriod::Total)
         .services[0]
         .by_weight
         .remove(0);
-    assert_eq!(totals.totals.map(|totals| totals.calls), Some(15));
+    assert_eq!(totals.totals.map(|totals| totals.requests), Some(15));
 
     reports.retain_groups(&catalog(), |_| false);
     assert!(recent(&reports, 300).groups.is_empty());
@@ -71,7 +71,7 @@ fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
 fn identities_that_report_most_errors_are_remembered() {
     let reports = Reports::default();
     let report = |caller: usize, errors| {
-        let load = calls(errors, errors, 0);
+        let load = requests(errors, errors, 0);
         let identity = caller.to_string();
         reports.report(at(100), Some(&identity), [(subject(v1()), load)]);
     };
@@ -87,7 +87,7 @@ fn identities_that_report_most_errors_are_remembered() {
 #[test]
 fn calls_of_an_identity_are_forgotten_with_the_group() {
     let reports = Reports::default();
-    let loads = [v1(), None].map(|called| (subject(called), calls(5, 5, 0)));
+    let loads = [v1(), None].map(|called| (subject(called), requests(5, 5, 0)));
     reports.report(at(100), Some("web"), loads);
     assert_eq!(recent(&reports, 100).identities["web"].len(), 2);
     reports.retain_groups(&catalog(), Option::is_none);
@@ -105,7 +105,7 @@ fn calls_by_name_and_faults_of_instances_have_totals_of_their_own() {
         instance: InstanceId::parse("a").ok(),
         ..subject(v1())
     };
-    let loads = [(by_name, calls(7, 0, 0)), (instance, calls(2, 2, 0))];
+    let loads = [(by_name, requests(7, 0, 0)), (instance, requests(2, 2, 0))];
     reports.report(at(1), None, loads);
     let names = |totals: &[LoadTotals]| -> Vec<String> {
         let name = |totals: &LoadTotals| format!("{}/{}", totals.group, totals.instance_id);
@@ -114,20 +114,23 @@ fn calls_by_name_and_faults_of_instances_have_totals_of_their_own() {
     let response = reports.totals(at(1), &[catalog()], TablePeriod::Total);
     assert_eq!(names(&response.services[0].by_weight), ["v1/a"]);
     assert_eq!(names(&response.services[0].by_name), ["v1/"]);
-    assert_eq!(recent(&reports, 1).by_weight(&v1(), |load| load.calls), 0);
+    assert_eq!(
+        recent(&reports, 1).by_weight(&v1(), |load| load.requests),
+        0
+    );
 }
 
 #[test]
 fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method() {
     let (reports, mut random) = (Reports::default(), rand::rngs::SmallRng::seed_from_u64(1));
     let report = |second, method, status, bucket_set| {
-        let counts = vec![CallCount {
+        let counts = vec![RequestCount {
             status,
             bucket_set,
-            calls: 1,
-            ..CallCount::default()
+            requests: 1,
+            ..RequestCount::default()
         }];
-        let table = Table::from_messages(&[MethodCalls { method, counts }]);
+        let table = Table::from_messages(&[MethodRequests { method, counts }]);
         reports.report(
             at(second),
             None,
@@ -135,7 +138,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
                 subject(v1()),
                 Reported {
                     samples: Default::default(),
-                    load: calls(1, 0, 0),
+                    load: requests(1, 0, 0),
                     table,
                 },
             )],
@@ -165,9 +168,9 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
             "{} methods, {rows} rows",
             methods.len()
         );
-        let real = methods
-            .iter()
-            .filter(|calls| calls.method.contains("real") && calls.counts[0].calls > 100);
+        let real = methods.iter().filter(|requests| {
+            requests.method.contains("real") && requests.counts[0].requests > 100
+        });
         assert!(
             period == TablePeriod::Recent || real.count() == 10,
             "{methods:?}"
@@ -183,12 +186,12 @@ fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
     );
     for second in [1, 2] {
         let lost = Load {
-            last_call_age: None,
-            ..calls(3, 3, 0)
+            last_request_age: None,
+            ..requests(3, 3, 0)
         };
         let retried = Load {
             retried: 4,
-            ..calls(10, 5, 0)
+            ..requests(10, 5, 0)
         };
         reports.report(
             at(second),
@@ -204,7 +207,7 @@ fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
     }
     let groups = history.of("catalog", 0).periods.remove(0).groups;
     assert_eq!(
-        Vec::from_iter(groups.iter().map(|group| (group.calls, group.errors))),
+        Vec::from_iter(groups.iter().map(|group| (group.requests, group.errors))),
         [(3, 3), (6, 1)]
     );
 }
@@ -213,5 +216,5 @@ fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
 fn report_without_calls_does_not_look_like_a_call() {
     let reports = Reports::default();
     reports.report(at(1), None, [(subject(v1()), Load::default())]);
-    assert_eq!(recent(&reports, 1).groups[&v1()].last_call_age, None);
+    assert_eq!(recent(&reports, 1).groups[&v1()].last_request_age, None);
 }

@@ -342,7 +342,7 @@ fn share_and_minimum_are_configurable() {
     for (share, min, held) in [(20, 3, 3), (30, 3, 0), (20, 4, 0)] {
         let mut leader = Leader::new();
         leader.leases = Leases::new(LeaseSettings {
-            mass_expiry_share: share,
+            mass_expiry_percent: share,
             mass_expiry_min: min,
             ..LeaseSettings::default()
         });

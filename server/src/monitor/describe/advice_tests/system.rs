@@ -3,7 +3,7 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use trimtab_load::causes::FailedCalls;
+use trimtab_load::causes::FailedRequests;
 use trimtab_load::last_minutes::LastMinutes;
 use trimtab_load::load::Load;
 use trimtab_load::rate::Rate;
@@ -25,7 +25,7 @@ use crate::callers::views::fallback::Coverage;
 use crate::callers::views::fallback::testing::spec;
 use crate::monitor::alarms::callers::CallerFacts;
 use crate::monitor::alarms::causes::{Incidents, is_trouble};
-use crate::monitor::background::EarlierCalls;
+use crate::monitor::background::EarlierRequests;
 use crate::monitor::describe::routed;
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::service_health;
@@ -79,7 +79,7 @@ pub(super) struct System {
     registry: Registry,
     history: LastMinutes,
     /// To each service, in one period.
-    calls: f64,
+    requests: f64,
     now_ms: u64,
     random: StdRng,
 }
@@ -104,7 +104,7 @@ impl System {
             services,
             registry: Registry::default(),
             history: LastMinutes::default(),
-            calls: random.random_range(200.0..5_000.0),
+            requests: random.random_range(200.0..5_000.0),
             now_ms: 1_700_000_000_000,
             random,
         };
@@ -357,17 +357,17 @@ impl System {
             };
             let mut load = ServiceLoad {
                 earlier: Rate {
-                    calls: 10_000,
+                    requests: 10_000,
                     faults: (10_000.0 * misses) as u64,
                 },
                 ..ServiceLoad::default()
             };
             for release in releases {
-                let calls = (self.calls * release.share) as u64;
-                let failed = self.draw(calls, release.failed_part);
-                let missed = self.draw(calls - failed, misses);
+                let requests = (self.requests * release.share) as u64;
+                let failed = self.draw(requests, release.failed_part);
+                let missed = self.draw(requests - failed, misses);
                 let of_release = Load {
-                    calls,
+                    requests,
                     errors: failed + missed,
                     ambiguous_errors: missed,
                     ..Load::default()
@@ -394,7 +394,7 @@ impl System {
     pub(super) fn next_period(&mut self) -> Vec<Alarm> {
         let loads = self.record_period();
 
-        let mut failed_calls = FailedCalls::default();
+        let mut failed_requests = FailedRequests::default();
         for caller in &self.services {
             for dependency in &caller.dependencies {
                 let errors = loads[*dependency]
@@ -402,7 +402,7 @@ impl System {
                     .values()
                     .map(|load| load.errors)
                     .sum();
-                failed_calls.add(
+                failed_requests.add(
                     caller.name.clone(),
                     self.services[*dependency].name.clone(),
                     errors,
@@ -416,7 +416,7 @@ impl System {
             .zip(&loads)
             .map(|(service, load)| self.describe(&service.name, load))
             .collect();
-        let incidents = Incidents::find(described.iter(), &failed_calls, self.now_ms);
+        let incidents = Incidents::find(described.iter(), &failed_requests, self.now_ms);
         for service in &mut described {
             incidents.explain(service, &self.registry, self.now_ms);
         }
@@ -431,7 +431,7 @@ impl System {
     fn describe(&self, name: &ServiceName, load: &ServiceLoad) -> DescribeResponse {
         let service = self.registry.service(name).expect("registered");
         let details = ServiceDetails {
-            calls: EarlierCalls {
+            requests: EarlierRequests {
                 long: self.history.windows(service, self.now_ms),
                 raised: Vec::new(),
             },

@@ -110,7 +110,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(size: u64, snapshot_every: u64, trailing_entries: u64) -> Self {
+    pub(super) fn new(size: u64, snapshot_count: u64, trailing_entries: u64) -> Self {
         let mut cluster = Self {
             configs: BTreeMap::new(),
             members: BTreeMap::new(),
@@ -119,7 +119,7 @@ impl Cluster {
         };
         for id in 1..=size {
             let config = ReplicaConfig {
-                snapshot_every,
+                snapshot_count,
                 trailing_entries,
                 ..ReplicaConfig::new(Identity::without_cluster(id, 10 + id), 100 + id)
             };

@@ -5,8 +5,8 @@
 
 use super::*;
 
-fn follower_catches_up(snapshot_every: u64) {
-    let mut cluster = Cluster::new(3, snapshot_every, 0);
+fn follower_catches_up(snapshot_count: u64) {
+    let mut cluster = Cluster::new(3, snapshot_count, 0);
     cluster.elect(1);
     cluster.propose_all(1, 1..=20);
     cluster.agree();

@@ -11,8 +11,8 @@ use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
 use trimtab_proto::xds::v1::{LuaPerRoute, Route};
 
 use super::Host;
-use crate::adapters::xds::call_stats::config::FILTER;
 use crate::adapters::xds::names::{self, Chosen};
+use crate::adapters::xds::request_stats::config::FILTER;
 use crate::adapters::xds::resources::listeners::to_struct;
 use crate::adapters::xds::resources::{LUA_PER_ROUTE, matchers};
 use crate::adapters::xds::routing::Details;

@@ -28,7 +28,10 @@ fn no_call_fails_and_only_the_final_route_is_confirmed_wherever_the_stream_break
                 publish(&mut caller, START, &catalog);
             }
             step(&mut caller);
-            assert!(caller.can_call() && !caller.has_failed_calls, "{breaks_at}");
+            assert!(
+                caller.can_call() && !caller.has_failed_requests,
+                "{breaks_at}"
+            );
             let calls_v2 = caller.route.keys().any(|name| name.contains("/v2/"));
             assert!(calls_v2 || caller.acked_revision < revision, "{breaks_at}");
         }
@@ -49,7 +52,7 @@ fn rollback_follows_at_any_step_of_a_switch() {
         catalog.roll_back("v2");
         publish(&mut caller, START, &catalog);
         caller.settle(START);
-        assert!(!caller.has_failed_calls, "{steps}");
+        assert!(!caller.has_failed_requests, "{steps}");
         assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
         assert_eq!(Vec::from_iter(caller.clusters.keys()), ["catalog/v1"]);
         assert_eq!(caller.acked_revision, catalog.view().revision.0);

@@ -42,7 +42,7 @@ pub(super) struct Caller {
     pending_announced: BTreeSet<String>,
     /// All clusters that the route in use names.
     named: BTreeSet<String>,
-    pub(super) has_failed_calls: bool,
+    pub(super) has_failed_requests: bool,
     /// Clusters with calls that wait for a connection.
     waiting: BTreeSet<String>,
     /// The route in use.
@@ -65,7 +65,7 @@ impl Caller {
             pending_route: BTreeMap::new(),
             pending_announced: BTreeSet::new(),
             named: BTreeSet::new(),
-            has_failed_calls: false,
+            has_failed_requests: false,
             waiting: BTreeSet::new(),
             route: BTreeMap::new(),
             acked_revision: 0,
@@ -298,7 +298,7 @@ impl Caller {
                 .pending_route
                 .keys()
                 .any(|name| !self.named.contains(name));
-            self.has_failed_calls |=
+            self.has_failed_requests |=
                 self.client_kind == ClientKind::Go && is_new && !self.route.is_empty();
             self.route = self.pending_route.clone();
             self.named = pending.clone().cloned().collect();

@@ -1,0 +1,142 @@
+//! Measures the CPU time of a caller for an HTTP/1.1 call. The server and the registry run on a
+//! different thread.
+
+use std::net::Ipv4Addr;
+
+use axum::routing::get;
+use axum::{Json, Router};
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+use trimtab_client::Client;
+use trimtab_client::http_client::ClientWithMiddleware;
+use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
+
+use super::requests::{REQUESTS, runtime};
+use super::{median, thread_cpu};
+use crate::error::{Error, Result};
+
+/// Two clients of the same server: that of reqwest, and that of the client crate.
+pub(super) struct HttpRequests {
+    /// Runs on the current thread only, so that [`thread_cpu`] measures all work of the clients.
+    runtime: Runtime,
+    callers: [Caller; 2],
+    _registry: FakeRegistry,
+}
+
+#[derive(Clone)]
+enum Caller {
+    Reqwest {
+        client: reqwest::Client,
+        url: String,
+    },
+    Trimtab(ClientWithMiddleware),
+}
+
+#[derive(Deserialize, Serialize)]
+struct Price {
+    item: u64,
+    cents: u64,
+}
+
+impl HttpRequests {
+    /// Starts the server and the registry on a thread. The thread ends with the process.
+    pub(super) fn start() -> Result<Self> {
+        let server = runtime()?;
+        let listener = server
+            .block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+            .map_err(Error::io("listening"))?;
+        let address = listener.local_addr().map_err(Error::io("listening"))?;
+
+        let registry = server
+            .block_on(FakeRegistry::start())
+            .map_err(Error::other("starting a registry"))?;
+        let mut service = FakeService::new("prices").weight("v1", 10_000);
+        service.put(FakeInstance::new("i1", "v1", address.to_string()));
+        registry
+            .publish(service)
+            .map_err(Error::other("publishing a service"))?;
+
+        let price = async || {
+            Json(Price {
+                item: 7,
+                cents: 1_250,
+            })
+        };
+        let app = Router::new().route("/items/7", get(price));
+        std::thread::spawn(move || server.block_on(axum::serve(listener, app).into_future()));
+
+        let bare = Caller::Reqwest {
+            client: reqwest::Client::builder()
+                .no_proxy()
+                .build()
+                .map_err(Error::other("building a client of reqwest"))?,
+            url: format!("http://{address}/items/7"),
+        };
+
+        let runtime = runtime()?;
+        let balanced = runtime
+            .block_on(async { Client::new(&registry.endpoint())?.http().build_reqwest() })
+            .map_err(Error::other("connecting a caller"))?;
+
+        Ok(Self {
+            runtime,
+            callers: [bare, Caller::Trimtab(balanced)],
+            _registry: registry,
+        })
+    }
+
+    /// Returns the CPU time of a call with reqwest and with the crate, in nanoseconds. Each is the
+    /// median of `rounds` measurements. They alternate, so other work on the machine affects both.
+    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 2]> {
+        let mut times: [Vec<f64>; 2] = Default::default();
+        for _ in 0..rounds {
+            for (times, caller) in times.iter_mut().zip(&self.callers) {
+                times.push(self.runtime.block_on(caller.measure(in_flight))?);
+            }
+        }
+        Ok(times.map(median))
+    }
+}
+
+impl Caller {
+    /// Makes [`REQUESTS`] calls. Returns the average CPU time of this thread for one, in nanoseconds.
+    async fn measure(&self, in_flight: u64) -> Result<f64> {
+        let requests_per_task = REQUESTS / in_flight;
+        let begun = thread_cpu();
+
+        let mut tasks = JoinSet::new();
+        for _ in 0..in_flight {
+            let caller = self.clone();
+            tasks.spawn(async move {
+                for _ in 0..requests_per_task {
+                    caller.get_price().await?;
+                }
+                Ok::<_, Error>(())
+            });
+        }
+        while let Some(ended) = tasks.join_next().await {
+            ended.map_err(Error::other("a caller"))??;
+        }
+
+        Ok((thread_cpu() - begun).as_nanos() as f64 / (requests_per_task * in_flight) as f64)
+    }
+
+    async fn get_price(&self) -> Result<Price> {
+        let response = match self {
+            Caller::Reqwest { client, url } => {
+                let request = client.get(url);
+                request.send().await.map_err(Error::other("calling"))?
+            }
+            Caller::Trimtab(client) => {
+                let request = client.get("http://prices.trimtab/items/7");
+                request.send().await.map_err(Error::other("calling"))?
+            }
+        };
+        response
+            .json()
+            .await
+            .map_err(Error::other("reading a price"))
+    }
+}

@@ -1,0 +1,162 @@
+//! Measures the CPU time of a caller for a call. The server and the registry run on a different
+//! thread.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::client::GrpcService;
+use tonic::codegen::{Body as HttpBody, Bytes, StdError};
+use tonic::transport::server::TcpIncoming;
+use tonic::transport::{Channel, Endpoint, Server};
+use tonic::{Request, Response, Status, async_trait};
+use trimtab_client::{Balancer, Client};
+use trimtab_proto::demo::v1::catalog_client::CatalogClient;
+use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
+use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
+use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
+
+use super::{median, thread_cpu};
+use crate::error::{Error, Result};
+
+/// Number of calls in a measurement. Measurements of the channel and of the balancer alternate.
+pub(super) const REQUESTS: u64 = 500;
+
+/// Three clients of the same server: a tonic channel, a balancer, and a balancer during a rollout.
+pub(super) struct Requests {
+    /// Runs on the current thread only, so that [`thread_cpu`] measures all work of the clients.
+    runtime: Runtime,
+    channel: CatalogClient<Channel>,
+    balancers: [CatalogClient<Balancer>; 2],
+    _registry: FakeRegistry,
+}
+
+struct Item;
+
+#[async_trait]
+impl Catalog for Item {
+    async fn get_item(
+        &self,
+        request: Request<GetItemRequest>,
+    ) -> std::result::Result<Response<GetItemResponse>, Status> {
+        Ok(Response::new(GetItemResponse {
+            title: format!("item {}", request.get_ref().item_id),
+            group: "v1".to_owned(),
+            instance_id: "i1".to_owned(),
+        }))
+    }
+}
+
+impl Requests {
+    /// Starts the server and the registry on a thread. The thread ends with the process.
+    pub(super) fn start() -> Result<Self> {
+        let runtime = runtime()?;
+        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
+        let listener = listener.map_err(Error::io("listening"))?;
+        let address = listener.local_addr().map_err(Error::io("listening"))?;
+        let listener = listener.into_std().map_err(Error::io("listening"))?;
+        let server = self::runtime()?;
+        let registry = server.block_on(FakeRegistry::start());
+        let registry = registry.map_err(Error::other("starting a registry"))?;
+        std::thread::spawn(move || {
+            server.block_on(async {
+                let incoming = TcpIncoming::from(TcpListener::from_std(listener)?);
+                let incoming = incoming.with_nodelay(Some(true));
+                let server = Server::builder().add_service(CatalogServer::new(Item));
+                let served = server.serve_with_incoming(incoming).await;
+                served.map_err(std::io::Error::other)
+            })
+        });
+        let (channel, balancers) = runtime.block_on(connect(address, &registry))?;
+        Ok(Self {
+            runtime,
+            channel,
+            balancers,
+            _registry: registry,
+        })
+    }
+
+    /// Returns the CPU time of a call of each client, in nanoseconds. Each is the median of
+    /// `rounds` measurements. The measurements alternate, so other work on the machine affects all.
+    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 3]> {
+        let mut times: [Vec<f64>; 3] = Default::default();
+        for _ in 0..rounds {
+            times[0].push(self.runtime.block_on(call(&self.channel, in_flight))?);
+            for (times, balancer) in times[1..].iter_mut().zip(&self.balancers) {
+                times.push(self.runtime.block_on(call(balancer, in_flight))?);
+            }
+        }
+        Ok(times.map(median))
+    }
+}
+
+pub(super) fn runtime() -> Result<Runtime> {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    runtime.map_err(Error::io("starting a runtime"))
+}
+
+async fn connect(
+    address: SocketAddr,
+    registry: &FakeRegistry,
+) -> Result<(CatalogClient<Channel>, [CatalogClient<Balancer>; 2])> {
+    let failed = "connecting a caller";
+    let endpoint =
+        Endpoint::from_shared(format!("http://{address}")).map_err(Error::other(failed))?;
+    let channel = endpoint.tcp_nodelay(true).connect().await;
+    let client = Client::new(&registry.endpoint()).map_err(Error::other(failed))?;
+    let balancer = async |name: &str, groups: &[&str]| {
+        let mut service = FakeService::new(name);
+        for group in groups {
+            service = service.weight(*group, 10_000 / groups.len() as u32);
+            service.put(FakeInstance::new(*group, *group, address.to_string()));
+        }
+        if let [_, canary] = groups {
+            service = service.canary(*canary);
+        }
+        registry.publish(service).map_err(Error::other(failed))?;
+        let balancer = client
+            .service(name)
+            .connect()
+            .await
+            .map_err(Error::other(failed))?;
+        Ok::<_, Error>(CatalogClient::new(balancer))
+    };
+    let balancers = [
+        balancer("catalog", &["v1"]).await?,
+        balancer("judged", &["v1", "v2"]).await?,
+    ];
+    Ok((
+        CatalogClient::new(channel.map_err(Error::other(failed))?),
+        balancers,
+    ))
+}
+
+/// Makes [`REQUESTS`] calls. Returns the average CPU time of this thread for a call, in nanoseconds.
+async fn call<C>(client: &CatalogClient<C>, in_flight: u64) -> Result<f64>
+where
+    C: GrpcService<Body> + Clone + Send + 'static,
+    C::Error: Into<StdError>,
+    C::Future: Send,
+    C::ResponseBody: HttpBody<Data = Bytes> + Send + 'static,
+    <C::ResponseBody as HttpBody>::Error: Into<StdError> + Send,
+{
+    let begun = thread_cpu();
+    let mut callers = JoinSet::new();
+    for _ in 0..in_flight {
+        let mut client = client.clone();
+        callers.spawn(async move {
+            for item_id in 0..REQUESTS / in_flight {
+                let item = client.get_item(GetItemRequest { item_id }).await;
+                item.map_err(Error::call("calling"))?;
+            }
+            Ok::<_, Error>(())
+        });
+    }
+    while let Some(ended) = callers.join_next().await {
+        ended.map_err(Error::other("a caller"))??;
+    }
+    let requests = REQUESTS / in_flight * in_flight;
+    Ok((thread_cpu() - begun).as_nanos() as f64 / requests as f64)
+}

@@ -1,0 +1,95 @@
+//! `trimtab auth clients`: lists the clients of all replicas.
+
+use clap::Args;
+use humantime::format_rfc3339_seconds;
+use trimtab_proto::timestamp::from_seconds;
+use trimtab_proto::v1::{ConnectedClient, ListClientsResponse};
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::format::{format_age, format_count};
+use crate::output::table::{Cell, NOTHING, NOTICE, Table};
+
+#[derive(Debug, Args)]
+pub(super) struct ClientsArgs {
+    /// Only clients without TLS
+    #[arg(long)]
+    plaintext: bool,
+}
+
+pub(super) async fn run(args: &ClientsArgs, context: &Context) -> Result<(), CliError> {
+    let list = context.admin.clients(args.plaintext).await?;
+    context.output.result(&list, table)?;
+    context.output.warnings(&missing(&list));
+    Ok(())
+}
+
+/// Warnings about clients that are not in the list.
+fn missing(list: &ListClientsResponse) -> Vec<String> {
+    let mut warnings: Vec<String> = list
+        .unreachable_replicas
+        .iter()
+        .map(|id| format!("replica {id} does not answer: its clients are missing"))
+        .collect();
+    if list.omitted > 0 {
+        let omitted = format_count(list.omitted);
+        warnings.push(format!("{omitted} more clients are connected"));
+    }
+    warnings
+}
+
+fn table(list: &ListClientsResponse) -> String {
+    let mut table = Table::new(&[
+        "CLIENT", "ROLE", "USED BY", "VERSION", "ENDS", ">OPEN", ">REPLICA",
+    ]);
+    for client in &list.clients {
+        let name = if client.identity.is_empty() {
+            &client.address
+        } else {
+            &client.identity
+        };
+        table.row([
+            name.clone().into(),
+            role(client),
+            client.uses.join(", ").into(),
+            version(client).into(),
+            certificate_end(client).into(),
+            connections(client).into(),
+            client.replica_id.to_string().into(),
+        ]);
+    }
+    table.fit(2, 20);
+    table.render()
+}
+
+fn version(client: &ConnectedClient) -> &str {
+    match client.user_agent.as_str() {
+        "" => NOTHING,
+        user_agent => user_agent,
+    }
+}
+
+/// The date on which the certificate of the client ends.
+fn certificate_end(client: &ConnectedClient) -> String {
+    let Some(ends) = from_seconds(client.certificate_expires_at) else {
+        return NOTHING.to_owned();
+    };
+    let time = format_rfc3339_seconds(ends).to_string();
+    time.chars().take("2026-12-24".len()).collect()
+}
+
+/// The number of open connections, or the age of the disconnection.
+fn connections(client: &ConnectedClient) -> String {
+    match from_seconds(client.disconnected_at) {
+        Some(at) => format!("closed {}", format_age(Some(at))),
+        None => format_count(client.connections.into()),
+    }
+}
+
+fn role(client: &ConnectedClient) -> Cell {
+    match client.role.as_str() {
+        "" if client.is_plaintext => Cell::styled("all, without TLS", NOTICE),
+        "" => NOTHING.into(),
+        role => role.into(),
+    }
+}

@@ -1,0 +1,85 @@
+//! The stop signal comes when the calls of the instance have ended, or at the drain timeout.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+use trimtab_client::Client;
+
+use crate::fixture::{Fixture, SERVICE};
+use crate::test_program::STREAM;
+
+/// Begins a request. The registry does not know this caller.
+async fn begin_request(fixture: &Fixture) -> TcpStream {
+    let mut stream = TcpStream::connect(&fixture.address).await.unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
+    stream
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_signal_waits_for_a_request_of_any_caller() {
+    let fixture = Fixture::open().await;
+    let flags = ["--drain-timeout", "10m"];
+    let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
+    let mut request = begin_request(&fixture).await;
+    supervisor.signal(Signal::TERM);
+    supervisor.event("requests_in_flight").await;
+    assert_eq!(program.said().await, [""; 0]);
+
+    request.write_all(b"\r\n").await.unwrap();
+    let mut response = String::new();
+    request.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    program.until("signal TERM").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_signal_waits_for_a_stream_and_not_for_an_idle_client() {
+    let fixture = Fixture::open().await;
+    let flags = ["--check", "grpc", "--drain-timeout", "10m"];
+    let (mut supervisor, mut program) = fixture.start(&flags).await;
+    program.tell("serve-grpc").await;
+    supervisor.event("registered").await;
+    let client = Client::new(&fixture.cluster.endpoints()).unwrap();
+    let mut health = HealthClient::new(client.service(SERVICE).connect().await.unwrap());
+    let request = HealthCheckRequest {
+        service: STREAM.to_owned(),
+    };
+    let mut stream = health.watch(request).await.unwrap().into_inner();
+    stream.message().await.unwrap();
+
+    supervisor.signal(Signal::TERM);
+    supervisor.event("requests_in_flight").await;
+    program.tell("ill").await;
+    let message = stream.message().await.unwrap().unwrap();
+    assert_eq!(message.status(), ServingStatus::NotServing);
+    assert_eq!(program.said().await, [""; 0]);
+    drop(stream);
+    program.until("signal TERM").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_does_not_end_is_reported_at_the_drain_timeout() {
+    let fixture = Fixture::open().await;
+    let flags = ["--drain-timeout", "3s"];
+    let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
+    let _request = begin_request(&fixture).await;
+    supervisor.signal(Signal::TERM);
+    let message = supervisor.event("drain_incomplete").await;
+    assert!(message.contains("1 connection"), "{message}");
+    program.until("signal TERM").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_signal_waits_for_the_drain_delay() {
+    let fixture = Fixture::open().await;
+    let (supervisor, mut program) = fixture.start_registered(&["--drain-delay", "1s"]).await;
+    let asked = Instant::now();
+    supervisor.signal(Signal::TERM);
+    program.until("signal TERM").await;
+    assert!(asked.elapsed() >= Duration::from_secs(1));
+}

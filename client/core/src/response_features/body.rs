@@ -1,0 +1,145 @@
+//! Finds the traits in the start of a body. It copies that start, and delays nothing.
+
+use bytes::Buf;
+use http::HeaderMap;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+
+use super::{FIELD, Features, UTF_8, head, identifier};
+
+/// The most bytes of a body that are read.
+const BYTES_MAX: usize = 8 << 10;
+
+/// The longest start of a character that can be cut off.
+const CUT_BYTES_MAX: usize = 3;
+
+/// Reads one response while it passes.
+#[derive(Debug)]
+pub struct Reader {
+    features: Features,
+    /// The format in which the body is read. `None` if the body is not read.
+    format: Option<Format>,
+    start: Vec<u8>,
+    /// Whether the body has more bytes than `start`.
+    is_cut: bool,
+    has_ended: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Format {
+    Json,
+    OtherText,
+    Grpc,
+}
+
+impl Reader {
+    /// Begins with the headers. The body is read only if `reads_body` is set.
+    pub fn new(headers: &HeaderMap, reads_body: bool) -> Reader {
+        let media_type = head::media_type(headers);
+        let format = match (&*media_type, head::family(&media_type)) {
+            ("application/grpc" | "application/grpc+proto", _) => Some(Format::Grpc),
+            ("text/event-stream", _) | (_, None | Some("image" | "video" | "audio" | "font")) => {
+                None
+            }
+            (_, Some("json")) => Some(Format::Json),
+            _ => Some(Format::OtherText),
+        };
+
+        let features = head::features(headers);
+        let is_read = reads_body && !features.is_compressed;
+        Reader {
+            format: if is_read { format } else { None },
+            features,
+            start: Vec::new(),
+            is_cut: false,
+            has_ended: false,
+        }
+    }
+
+    /// Adds the next part of the body.
+    pub fn add(&mut self, data: &impl Buf) {
+        if self.format.is_some() && !self.is_cut {
+            let length = data.chunk().len().min(BYTES_MAX - self.start.len());
+            self.start.extend_from_slice(&data.chunk()[..length]);
+            self.is_cut = length < data.remaining();
+        }
+    }
+
+    /// Records that the caller has read the body to its end.
+    pub fn end(&mut self) {
+        self.has_ended = true;
+    }
+
+    /// The traits of all that was added.
+    pub fn features(&self) -> Features {
+        let is_whole = self.has_ended && !self.is_cut;
+        let mut features = self.features.clone();
+        features.was_read = self.format.is_some();
+
+        match self.format {
+            None => {}
+            Some(Format::Grpc) => add_field_numbers(&mut features, &self.start, is_whole),
+            Some(format) => {
+                let valid = str::from_utf8(&self.start)
+                    .map_or_else(|error| error.valid_up_to(), |text| text.len());
+                // The start of a longer body can end within a character. That must not count as
+                // invalid UTF-8.
+                let invalid_bytes_max = if is_whole { 0 } else { CUT_BYTES_MAX };
+                if self.start.len() - valid <= invalid_bytes_max {
+                    features.add(UTF_8.to_owned());
+                }
+
+                if format == Format::Json {
+                    add_keys(&mut features, &self.start);
+                    // GraphQL and JSON:API send errors as a list. A release may stop sending those.
+                    features.has_items = has_items(&self.start)
+                        && !features.names.iter().any(|name| name == "field errors");
+                    features.knows_fields = is_whole;
+                }
+            }
+        }
+
+        features
+    }
+}
+
+/// Finds each `"name":` at any depth. The text within a JSON string never matches, because its
+/// quotes are escaped. So no parser is needed, and the JSON may be cut or invalid.
+fn add_keys(features: &mut Features, json: &[u8]) {
+    let parts = || json.split(|byte| *byte == b'"');
+    for (quoted, after) in parts().skip(1).zip(parts().skip(2)) {
+        if after.trim_ascii_start().starts_with(b":")
+            && let Some(name) = identifier(quoted)
+        {
+            features.add(format!("{FIELD}{name}"));
+        }
+    }
+}
+
+/// Looks for `[{`, ignoring whitespace.
+fn has_items(json: &[u8]) -> bool {
+    let mut arrays = json.split(|byte| *byte == b'[').skip(1);
+    arrays.any(|array| array.trim_ascii_start().starts_with(b"{"))
+}
+
+/// Finds the top-level fields of the first message. Protobuf leaves out a field that is empty.
+fn add_field_numbers(features: &mut Features, body: &[u8], is_whole: bool) {
+    // A frame has a flag for compression, and the length of its message.
+    let Some((&[0, a, b, c, d], rest)) = body.split_first_chunk() else {
+        features.knows_fields = is_whole && body.is_empty();
+        return;
+    };
+
+    let whole = rest.get(..u32::from_be_bytes([a, b, c, d]) as usize);
+    let mut message = whole.unwrap_or(rest);
+    while !message.is_empty() {
+        let Ok((number, wire_type)) = decode_key(&mut message) else {
+            return;
+        };
+        features.add(format!("{FIELD}{number}"));
+        if skip_field(wire_type, number, &mut message, DecodeContext::default()).is_err() {
+            return;
+        }
+    }
+
+    features.knows_fields = whole.is_some();
+}

@@ -1,0 +1,356 @@
+//! Which instances get calls, and which calls fail or are retried.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tonic::{Code, Request};
+use trimtab_client::explain::Verdict;
+use trimtab_client::{Balancer, Client, EndpointPicker, Error, Idempotent, PickedEndpoint};
+use trimtab_proto::demo::v1::GetItemRequest;
+use trimtab_proto::demo::v1::catalog_client::CatalogClient;
+use trimtab_proto::v1 as wire;
+use trimtab_tests::eventually::until;
+use trimtab_tests::instance::{Behaviour, Instance, requests};
+use trimtab_tests::traffic::{Catalog, get};
+use wire::GroupState::{Active, Standby};
+use wire::InstanceStatus::{Draining, Ready};
+
+use crate::registry::{Registry, described, ready, view};
+
+/// Makes this many calls, one after another. Returns the number of responses from each group.
+async fn count(catalog: &Catalog, requests: u64) -> BTreeMap<String, u64> {
+    let mut counts = BTreeMap::new();
+    for item_id in 0..requests {
+        *counts
+            .entry(get(catalog, item_id).await.unwrap().group)
+            .or_default() += 1;
+    }
+    counts
+}
+
+fn counted<const N: usize>(counts: [(&str, u64); N]) -> BTreeMap<String, u64> {
+    counts
+        .into_iter()
+        .map(|(group, count)| (group.to_owned(), count))
+        .collect()
+}
+
+async fn follows(balancer: &Balancer, revision: u64) {
+    until("the use of the view", || balancer.revision() >= revision).await;
+}
+
+#[tokio::test]
+async fn first_calls_wait_for_the_group_with_weight_to_connect() {
+    for _ in 0..20 {
+        let registry = Registry::start();
+        let v1 = Instance::start_group("v1", 1);
+        let v2 = Instance::start_group("v2", 3);
+        let groups = [("v1", Active), ("v2", Standby)];
+        let all = ready(v1.iter().chain(&v2));
+        registry
+            .state
+            .publish(view(10, &[("v1", 10_000)], &groups, all));
+        let client = Client::new(&registry.endpoint()).unwrap();
+        let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
+        assert_eq!(count(&catalog, 5).await, counted([("v1", 5)]));
+    }
+}
+
+#[tokio::test]
+async fn interrupted_call_fails_unless_it_is_idempotent() {
+    let registry = Registry::start();
+    let mut v1 = Instance::start_group("v1", 2);
+    v1[0].set_behaviour(Behaviour::Hangs);
+    let only = ready(v1.iter().take(1));
+    registry
+        .state
+        .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], only));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
+    let catalog = CatalogClient::new(balancer.clone());
+
+    let broken = tokio::spawn({
+        let catalog = catalog.clone();
+        async move { get(&catalog, 1).await }
+    });
+    let mut repeatable = Request::new(GetItemRequest { item_id: 2 });
+    repeatable.extensions_mut().insert(Idempotent);
+    let repeated = tokio::spawn({
+        let mut catalog = catalog.clone();
+        async move { catalog.get_item(repeatable).await }
+    });
+    until("two calls in flight", || v1[0].in_flight() == 2).await;
+    let both = ready(&v1);
+    registry
+        .state
+        .publish(view(11, &[("v1", 10_000)], &[("v1", Active)], both));
+    follows(&balancer, 11).await;
+    v1[0].kill();
+
+    let status = broken.await.unwrap().unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable);
+    assert!(
+        status.message().contains("broke during the call"),
+        "{status}"
+    );
+    let answer = repeated.await.unwrap().unwrap().into_inner();
+    assert_eq!(answer.instance_id, "v1-1");
+}
+
+#[tokio::test]
+async fn only_idempotent_calls_are_retried_after_unavailable() {
+    let registry = Registry::start();
+    let v1 = Instance::start_group("v1", 2);
+    v1[0].set_behaviour(Behaviour::Fails(Code::Unavailable));
+    registry
+        .state
+        .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let balancer = client
+        .service("catalog")
+        .idempotent(true)
+        .connect()
+        .await
+        .unwrap();
+    until("both instances to be pickable", || {
+        let instances = &balancer.explain().groups[0].instances;
+        instances
+            .iter()
+            .all(|instance| instance.verdict == Verdict::Active)
+    })
+    .await;
+    let safe = CatalogClient::new(balancer);
+    assert_eq!(count(&safe, 50).await, counted([("v1", 50)]));
+    // A new client, because the first one may have ejected the failing instance.
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let unsafe_requests = CatalogClient::new(client.service("catalog").connect().await.unwrap());
+    let mut refused = 0;
+    for item_id in 0..50 {
+        refused += u32::from(get(&unsafe_requests, item_id).await.is_err());
+    }
+    assert!(
+        refused > 0,
+        "calls that are not idempotent get the error of the instance"
+    );
+}
+
+#[tokio::test]
+async fn share_of_a_dead_group_goes_to_the_others_and_comes_back() {
+    let registry = Registry::start();
+    let v1 = Instance::start_group("v1", 2);
+    let mut v2 = Instance::start_group("v2", 1);
+    let all = ready(v1.iter().chain(&v2));
+    let groups = [("v1", Active), ("v2", Active)];
+    registry
+        .state
+        .publish(view(10, &[("v1", 5_000), ("v2", 5_000)], &groups, all));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let catalog = CatalogClient::new(
+        client
+            .service("catalog")
+            .idempotent(true)
+            .connect()
+            .await
+            .unwrap(),
+    );
+    let counts = count(&catalog, 100).await;
+    assert!((48..=52).contains(&counts["v1"]), "{counts:?}");
+
+    let address = v2[0].address();
+    v2[0].kill();
+    // The first calls may use the broken connection. They are retried at another instance.
+    count(&catalog, 10).await;
+    assert_eq!(count(&catalog, 100).await, counted([("v1", 100)]));
+
+    v2[0] = Instance::start_at(&address, "v2", "v2-0");
+    let mut tries = 0_u64;
+    while v2[0].requests() == 0 {
+        tries += 1;
+        get(&catalog, tries).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let before = requests(&v1);
+    count(&catalog, 100).await;
+    assert!((requests(&v1) - before).abs_diff(50) <= 2);
+}
+
+#[tokio::test]
+async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
+    let registry = Registry::start();
+    let v1 = Instance::start_group("v1", 2);
+    registry
+        .state
+        .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
+    let catalog = CatalogClient::new(balancer.clone());
+    count(&catalog, 20).await;
+
+    for instance in &v1 {
+        instance.set_behaviour(Behaviour::Hangs);
+    }
+    let mut slow = Vec::new();
+    let busy = |instance: &Instance| instance.in_flight() > 0;
+    // The instance with the lower latency gets more calls.
+    while slow.len() < 8 || !v1.iter().all(busy) {
+        let catalog = catalog.clone();
+        slow.push(tokio::spawn(async move { get(&catalog, 1).await }));
+        assert!(slow.len() < 10_000, "an instance has no calls in flight");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let drained = vec![described(&v1[0], Draining), described(&v1[1], Ready)];
+    registry
+        .state
+        .publish(view(11, &[("v1", 10_000)], &[("v1", Active)], drained));
+    follows(&balancer, 11).await;
+    let begun = v1[0].requests();
+    v1[1].set_behaviour(Behaviour::Responds);
+    count(&catalog, 50).await;
+    // The instance leaves the view while it still has calls in flight.
+    let gone = ready(v1.iter().skip(1));
+    registry
+        .state
+        .publish(view(12, &[("v1", 10_000)], &[("v1", Active)], gone));
+    follows(&balancer, 12).await;
+    v1[0].set_behaviour(Behaviour::Responds);
+    for call in slow {
+        call.await.unwrap().unwrap();
+    }
+    assert_eq!(v1[0].requests(), begun);
+}
+
+#[tokio::test]
+async fn call_to_service_without_instances_fails_or_waits_for_ready() {
+    let registry = Registry::start();
+    registry
+        .state
+        .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], Vec::new()));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let hasty = client.service("catalog").connect_picker().await.unwrap();
+    let error = hasty.pick().await.unwrap_err();
+    assert!(
+        matches!(&error, Error::NoInstance { known: 0, .. }),
+        "{error}"
+    );
+
+    let patient = client
+        .service("catalog")
+        .wait_for_ready(true)
+        .connect_picker()
+        .await
+        .unwrap();
+    let waiting = tokio::spawn(async move { patient.pick().await.map(|p| p.address().to_owned()) });
+    let v1 = Instance::start_group("v1", 1);
+    registry
+        .state
+        .publish(view(11, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
+    assert_eq!(waiting.await.unwrap().unwrap(), v1[0].address());
+}
+
+#[tokio::test]
+async fn call_that_waits_for_an_instance_ends_with_its_deadline() {
+    let registry = Registry::start();
+    registry
+        .state
+        .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], Vec::new()));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let service = client.service("catalog").wait_for_ready(true);
+    let balancer = service
+        .timeout(Duration::from_millis(50))
+        .connect()
+        .await
+        .unwrap();
+    let status = get(&CatalogClient::new(balancer), 1).await.unwrap_err();
+    assert_eq!(status.code(), Code::DeadlineExceeded, "{status}");
+    assert!(status.message().contains("0 known"), "{status}");
+}
+
+#[tokio::test]
+async fn call_without_routes_fails_after_some_seconds_without_registry() {
+    let mut registry = Registry::start();
+    registry.kill();
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let balancer = client.service("catalog").connect_lazy().unwrap();
+    tokio::time::pause();
+    let status = get(&CatalogClient::new(balancer), 1).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
+}
+
+#[tokio::test]
+async fn call_to_unreachable_instance_fails_with_its_address() {
+    let registry = Registry::start();
+    let mut v1 = Instance::start_group("v1", 1);
+    v1[0].kill();
+    registry
+        .state
+        .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let balancer = client.service("catalog").connect().await.unwrap();
+    let status = get(&CatalogClient::new(balancer), 1).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable);
+    assert!(status.message().contains(&v1[0].address()), "{status}");
+    assert!(
+        status.message().contains("1 known, none connected"),
+        "{status}"
+    );
+}
+
+#[tokio::test]
+async fn loads_are_reported_by_group() {
+    let registry = Registry::start();
+    let v1 = Instance::start_group("v1", 1);
+    let v2 = Instance::start_group("v2", 1);
+    v2[0].set_behaviour(Behaviour::Fails(Code::Internal));
+    let all = ready(v1.iter().chain(&v2));
+    let groups = [("v1", Active), ("v2", Active)];
+    registry
+        .state
+        .publish(view(10, &[("v1", 7_500), ("v2", 2_500)], &groups, all));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
+    for item_id in 0..100 {
+        let _ = get(&catalog, item_id).await;
+    }
+    until("the load reports of all calls", || {
+        let (healthy, failing) = (registry.state.loads("v1"), registry.state.loads("v2"));
+        healthy.0 + failing.0 == 100 && healthy.1 == 0 && failing.1 == failing.0
+    })
+    .await;
+}
+
+/// Picks endpoints until this instance is picked.
+async fn picked_at(picker: &EndpointPicker, instance_id: &str) -> PickedEndpoint {
+    loop {
+        let picked = picker.pick().await.unwrap();
+        if picked.instance_id() == instance_id {
+            return picked;
+        }
+        picked.success();
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn picker_avoids_an_endpoint_reported_as_unreachable() {
+    let registry = Registry::start();
+    let mut v1 = Instance::start_group("v1", 2);
+    registry
+        .state
+        .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let picker = client.service("catalog").connect_picker().await.unwrap();
+    let found = picked_at(&picker, "v1-0").await;
+    v1[0].kill();
+    found.unreachable();
+    // A background task processes the report, so the next picks may still return the endpoint.
+    let mut in_a_row = 0;
+    while in_a_row < 20 {
+        let picked = picker.pick().await.unwrap();
+        in_a_row = if picked.instance_id() == "v1-1" {
+            in_a_row + 1
+        } else {
+            0
+        };
+        tokio::task::yield_now().await;
+    }
+}

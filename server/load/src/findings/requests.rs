@@ -1,0 +1,179 @@
+//! The calls of one window, and the releases that are judged in it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use trimtab_registry::group::GroupState;
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::rule::Condition;
+use trimtab_registry::view::ServiceView;
+
+use crate::last_minutes::BeforeSwitch;
+use crate::load::{Called, Load};
+use crate::outliers::Diagnosis;
+use crate::outliers::alone::AloneAges;
+use crate::rate::{Fault, Rate};
+use crate::service_load::ServiceLoad;
+
+/// The releases that can have a finding, and those that they are compared with.
+#[derive(Debug)]
+pub(super) struct Scope {
+    pub(super) judged: Vec<GroupName>,
+    /// The releases to compare with. `None` means all releases that had calls.
+    pub(super) compared_with: Option<Vec<GroupName>>,
+    /// The outliers of all windows. Their faults do not count against their releases.
+    pub(super) outliers: BTreeSet<InstanceId>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Requests<'a> {
+    pub(super) view: &'a ServiceView,
+    pub(super) scope: &'a Scope,
+    pub(super) service: &'a ServiceLoad,
+    /// The calls of all callers of the `service`, or those of one identity.
+    pub(super) loads: &'a BTreeMap<Called, Load>,
+    pub(super) length: Duration,
+    pub(super) is_long: bool,
+    pub(super) is_settled: bool,
+    pub(super) before_switch: Option<&'a BeforeSwitch>,
+    pub(super) alone: &'a AloneAges,
+}
+
+/// The requests to the whole service.
+pub(super) struct ServiceRates {
+    pub(super) all: Rate,
+    /// All requests, but without counting failures that may be usual, such as NOT_FOUND from a gRPC
+    /// client.
+    pub(super) certain: Rate,
+    /// The requests that found no instance.
+    pub(super) no_instance: u64,
+}
+
+impl Scope {
+    /// Judges the groups that get calls: by weight, by a rule or by their name. The calls of any
+    /// other group are from before a change of the route.
+    pub(super) fn in_use(view: &ServiceView, recent: &ServiceLoad) -> Self {
+        let in_use = view.groups.iter().filter(|(group, state)| {
+            let by_name = recent.by_name.get(&Some(group.clone()));
+            let is_named = by_name.is_some_and(|load| load.requests > 0);
+            is_in_route(view, group) || is_named && *state != GroupState::RolledBack
+        });
+        Self {
+            judged: in_use.map(|(group, _)| group.clone()).collect(),
+            compared_with: None,
+            outliers: BTreeSet::new(),
+        }
+    }
+}
+
+impl<'a> Requests<'a> {
+    fn groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> + Clone + use<'a> {
+        self.loads
+            .iter()
+            .filter_map(|(called, load)| Some((called.as_ref()?, load)))
+    }
+
+    pub(super) fn judged(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> + use<'a> {
+        let scope = self.scope;
+        self.groups()
+            .filter(|(group, _)| scope.judged.contains(group))
+    }
+
+    /// The releases that `group` is compared with.
+    pub(super) fn others(
+        &self,
+        group: &GroupName,
+    ) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
+        let named = self.scope.compared_with.as_ref();
+        self.groups().filter(move |(other, _)| {
+            *other != group && named.is_none_or(|named| named.contains(other))
+        })
+    }
+
+    /// The outliers of this window.
+    pub(super) fn diagnosis(&self, fault: Fault) -> Diagnosis<'a> {
+        let was_alone = |id: &InstanceId| self.alone.get(id).is_some_and(|age| *age < self.length);
+        Diagnosis::new(
+            self.view,
+            self.service,
+            fault,
+            was_alone,
+            &self.scope.outliers,
+        )
+    }
+
+    pub(super) fn load_of(&self, group: &GroupName) -> Load {
+        self.loads
+            .get(&Some(group.clone()))
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// The calls before the switch to `group`, if it has all calls now.
+    pub(super) fn before_switch_to(&self, group: &GroupName) -> Option<&'a BeforeSwitch> {
+        let has_all_requests = self.view.route.weights.only() == Some(group);
+        if has_all_requests {
+            self.before_switch
+        } else {
+            None
+        }
+    }
+
+    /// Whether a group gets calls of all paths, and not only those of a rule's path prefix.
+    /// Statuses and latencies differ between paths, so they cannot be compared for a group that
+    /// serves only some.
+    pub(super) fn serves_all_paths(&self, group: &GroupName) -> bool {
+        let route = &self.view.route;
+        route.weights.get(group) > 0
+            || !route.rules.iter().any(|rule| {
+                rule.group == *group && matches!(rule.condition, Condition::PathPrefix(_))
+            })
+    }
+
+    /// The groups of the route that had calls.
+    pub(super) fn called_by_route(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
+        self.groups()
+            .filter(|(group, load)| is_in_route(self.view, group) && load.requests > 0)
+    }
+
+    pub(super) fn service_rates(&self) -> ServiceRates {
+        let no_instance = self.loads.get(&None).map_or(0, |load| load.requests);
+        let mut all = Rate {
+            requests: no_instance,
+            faults: no_instance,
+        };
+        let mut certain = all;
+
+        // Calls to a group without weight are from before a rollback, unless there are no others.
+        let mut groups: Vec<_> = self.called_by_route().collect();
+        if groups.is_empty() {
+            groups.extend(self.groups());
+        }
+        for (_, load) in groups {
+            // Unreachable calls are not counted here. Such a call went to another group or found no
+            // instance, and is counted there.
+            let rate = Rate::from_requests(load);
+            let faults = rate.faults.saturating_sub(load.ambiguous_errors);
+            all = all.merge(rate);
+            certain = certain.merge(Rate { faults, ..rate });
+        }
+
+        ServiceRates {
+            all,
+            certain,
+            no_instance,
+        }
+    }
+}
+
+fn is_in_route(view: &ServiceView, group: &GroupName) -> bool {
+    view.route.weights.get(group) > 0 || view.route.rules.names(group)
+}
+
+/// The calls with an answer that is no failure, and the client errors and redirects among them.
+pub(super) fn client_faults(load: &Load) -> Rate {
+    Rate {
+        requests: load.successes().saturating_add(load.client_faults()),
+        faults: load.client_faults(),
+    }
+}

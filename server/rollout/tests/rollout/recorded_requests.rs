@@ -1,0 +1,193 @@
+//! Verdicts from the recorded calls of published servers and libraries, behind Envoy.
+//!
+//! Each file in `tests/releases/` has the calls of one rollout with two instances of each release,
+//! on a busy machine. Its columns are the second, the instance, the method, the status, whether the
+//! response was whole, its milliseconds, its bytes, and facts about its form. The canary of a file
+//! `bad-*` has a regression. That of `fix-*` repairs one, and that of `good-*` is a usual upgrade.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use flate2::read::GzDecoder;
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_client_core::response_features::Features;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::summary::median;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::requests::Status;
+use trimtab_registry::rollout::{Plan, State};
+use trimtab_rollout::finding::{Errors, Finding, Response};
+use trimtab_rollout::reason::Reason;
+
+use crate::findings::Expected::{self, ErrorStatus, Has, StatusIn};
+use crate::findings::{ANY_LATENCY, all, finding};
+use crate::registry::Log;
+use crate::responses::Caller;
+use crate::run::{End, Moment, Run};
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
+
+/// What the rollback of each bad release must name.
+const CAUSES: [(&str, Expected); 6] = [
+    ("bad-aiohttp-route", StatusIn("GET /invoices/*", 404)),
+    ("bad-express-redirect", Has(names_sso_method)),
+    (
+        "bad-axios-garbage",
+        Has(
+            finding!(Finding::Response(Response::Lost { method, feature, .. })
+                if method == "GET /rates" && feature.starts_with("field ")),
+        ),
+    ),
+    ("bad-fastapi-cpu", ANY_LATENCY),
+    (
+        "bad-flask-cors",
+        Has(finding!(
+            Finding::Response(Response::Lost { method, feature, lacking: Some(lacking), .. })
+                if method == "GET /public/widget"
+                    && feature == "header access-control-allow-origin"
+                    && lacking.control <= 0.005
+                    && lacking.canary >= 0.995
+        )),
+    ),
+    ("bad-uvicorn-upload", ErrorStatus("503")),
+];
+
+/// The calls of one recorded minute to v1 and to v2, each with its method and its traits.
+type Minute = [Vec<(String, Row, String)>; 2];
+
+#[test]
+fn each_recorded_release_gets_its_verdict() {
+    check(2);
+}
+
+#[test]
+#[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
+fn each_recorded_release_gets_its_verdict_with_20_seeds() {
+    check(20);
+}
+
+fn names_sso_method(reason: &Reason) -> bool {
+    let is_sso = |method: &str| method.starts_with("GET /auth/sso");
+    all(&reason.clauses)
+        .into_iter()
+        .any(|finding| match finding {
+            Finding::Errors(Errors::InMethod { method, .. }) => is_sso(method),
+            Finding::Errors(Errors::MostFrequent(most)) => {
+                most.iter().any(|(_, method)| is_sso(method))
+            }
+            _ => false,
+        })
+}
+
+fn check(seeds: u64) {
+    let (mut problems, mut files) = (Vec::new(), 0);
+    for entry in fs::read_dir(FOLDER).unwrap() {
+        let entry = entry.unwrap();
+        let (name, minutes) = (
+            entry.file_name().into_string().unwrap(),
+            read(&entry.path()),
+        );
+        let cause = CAUSES.iter().find(|(file, _)| name.starts_with(file));
+        assert_eq!(cause.is_some(), name.starts_with("bad-"), "{name}");
+        let ends: Vec<End> = (0..seeds)
+            .into_par_iter()
+            .map(|seed| run(&minutes, seed))
+            .collect();
+        println!(
+            "{:5.1} min  {name}",
+            median(ends.iter().map(|end| end.minute)).unwrap()
+        );
+        let wrong = Vec::from_iter(ends.iter().filter(|end| match cause {
+            Some((_, cause)) => end.state != State::RolledBack || !cause.matches(end),
+            None => end.state != State::Completed || end.was_held(),
+        }));
+        // This release fails 0.36 % of its calls, which is within the margin of the bake's proof.
+        // It ships in about one of five rollouts.
+        let allowed = if name.starts_with("bad-uvicorn") {
+            seeds.div_ceil(5)
+        } else {
+            0
+        };
+        if wrong.len() as u64 > allowed {
+            problems.push(format!("{name}, {} times: {:?}", wrong.len(), wrong[0]));
+        }
+        files += 1;
+    }
+    assert!(problems.is_empty() && files == 18, "{files}: {problems:#?}");
+}
+
+/// Draws the calls of both releases from the same minute, because the load of the machine changed.
+fn run(minutes: &[Minute], seed: u64) -> End {
+    let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
+    let mut sampling = SmallRng::seed_from_u64(!seed);
+    let mut interval = |log: &Log, at: Moment| {
+        let index = (at.minute + seed as f64).rem_euclid(minutes.len() as f64) as usize;
+        let (minute, mut load) = (&minutes[index], ServiceLoad::default());
+        let instances = [log.group("v1"), log.group("v2")];
+        for _ in 0..minute.iter().map(Vec::len).sum::<usize>() / 12 {
+            let side = usize::from(random.random_bool(at.share));
+            let (method, row, names) = &minute[side][random.random_range(0..minute[side].len())];
+            let called = (instances[side][random.random_range(0..2)], &**method, *row);
+            caller.report((&mut load, at), called, sampling.random(), || {
+                features(names, row)
+            });
+        }
+        load
+    };
+    Run::start(Log::new(&["s"], 2), Plan::default(), 600, &mut interval)
+        .finish(0.0, |run, at| interval(&run.log, at))
+}
+
+/// A recorded body without the trait `UTF-8` was compressed, or was no text.
+fn features(recorded: &str, row: &Row) -> Features {
+    let names = recorded
+        .split(',')
+        .filter(|name| !["", "header x-powered-by"].contains(name));
+    let names = Vec::from_iter(names.map(|name| name.replace("UTF-8", "utf-8")));
+    let was_read = recorded.contains("UTF-8");
+    Features {
+        names,
+        knows_fields: was_read && recorded.contains("type json") && row.sums.bytes <= 8 << 10,
+        was_read,
+        ..Features::default()
+    }
+}
+
+/// The minutes in which each release had enough calls to draw from.
+fn read(path: &Path) -> Vec<Minute> {
+    let text = io::read_to_string(GzDecoder::new(File::open(path).unwrap())).unwrap();
+    let mut minutes = BTreeMap::<u64, Minute>::new();
+    for line in text.lines().skip(1) {
+        let [second, instance, method, status, end, ms, bytes, features] =
+            Vec::from_iter(line.split('\t')).try_into().unwrap();
+        let number = |text: &str| text.parse::<u64>().unwrap();
+        let row = Row {
+            status: match end {
+                "whole" => Status::http(number(status) as u16),
+                _ => Status::BROKEN,
+            },
+            set: None,
+            sums: Sums {
+                requests: 1,
+                // The recording has whole milliseconds.
+                micros: 1_000 * number(ms) + 500,
+                body_micros: 0,
+                bytes: number(bytes),
+            },
+        };
+        let side = usize::from(instance.starts_with("v2"));
+        minutes.entry(number(second) / 60).or_default()[side].push((
+            method.to_owned(),
+            row,
+            features.to_owned(),
+        ));
+    }
+    let minutes = minutes.into_values();
+    minutes
+        .filter(|minute| minute.iter().all(|requests| requests.len() >= 100))
+        .collect()
+}

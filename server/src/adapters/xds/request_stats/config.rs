@@ -1,0 +1,299 @@
+//! The parts of Envoy's configuration that count and export calls (pure).
+//!
+//! Each series has one tag, because that is cheaper than several. It has these fields:
+//! `METHOD#SET|INSTANCE|EXTRA|CODE|FLAGS|GRPC|GROUP|CLUSTER`. It leaves out the values
+//! that it does not need.
+//!
+//! Lua and CEL each cost a third of a plain request. So a successful call usually needs neither,
+//! and only adds to one histogram. A route switches the Lua filter on when details are needed.
+
+use serde_json::{Value, json};
+use trimtab_proto::latency::BOUNDS_US;
+
+use crate::adapters::xds::edge_config::EdgeConfig;
+use crate::callers::reports::hang_limits::WAITS_SECONDS;
+
+/// The name of the Lua filter.
+pub(in crate::adapters::xds) const FILTER: &str = "trimtab.requests";
+
+/// The wait of a cancelled call is rounded down to one of these, in milliseconds.
+const CANCEL_WAITS_MS: [u64; 10] = [
+    100, 200, 400, 900, 1_900, 5_000, 9_000, 19_000, 30_000, 120_000,
+];
+
+const METHOD_AND_SET: &str = "%DYNAMIC_METADATA(trimtab:method)%";
+const INSTANCE: &str = "%CEL(upstream.locality.sub_zone)%";
+
+/// Envoy invents a gRPC status if the response has none. So `GRPC` also has a `=` before it if the
+/// Lua filter has seen a gRPC response, and after it the status that the instance has sent.
+const STATUS: &str = "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%DYNAMIC_METADATA(trimtab:grpc)%\
+                      %GRPC_STATUS_NUMBER%=%RESP(grpc-status):1%%TRAILER(grpc-status):1%";
+
+/// The host name of an endpoint is its group.
+const TARGET: &str = "%UPSTREAM_HOST_NAME%|%UPSTREAM_CLUSTER_RAW%";
+
+/// This is "0" if the instance has the whole request, and otherwise empty. Only calls with "0" can
+/// count as hanging, because the others may be slow uploads.
+const IS_SENT: &str = "%COMMON_DURATION(US_TX_END:US_TX_END:ms)%";
+
+/// Maximum number of series of one logger. A full logger drops new series. Callers choose the paths
+/// and could fill a logger, so the series by method have a logger of their own.
+const SERIES_MAX: u32 = 50_000;
+
+/// Maximum number of points in one export. A point of a histogram takes a kilobyte, and a replica
+/// accepts exports of up to 4 MiB.
+const POINTS_PER_EXPORT_MAX: u32 = 2_500;
+
+/// An export has no node, so this header of its request names the release that Envoy belongs to.
+pub(in crate::adapters::xds) const PART_OF_HEADER: &str = "trimtab-part-of";
+
+/// The value of `PART_OF_HEADER` for a gateway, whose calls belong to many releases.
+pub const GATEWAY: &str = "*";
+
+/// A gateway reports the calling Pod for one in this many successful calls, and for every call that
+/// does not succeed.
+pub(super) const ORIGIN_SAMPLE: u64 = 10;
+
+/// An extension of Envoy. `kind` is its type, without `envoy.extensions.`.
+pub fn extension(name: &str, kind: &str, mut config: Value) -> Value {
+    config["@type"] = json!(format!("type.googleapis.com/envoy.extensions.{kind}"));
+    json!({ "name": name, "typed_config": config })
+}
+
+/// The fields of a bootstrap that export the statistics to the replicas in `cluster`. `part_of` is
+/// as in `trimtab.v1.Hello`.
+pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str, Value); 4] {
+    let trimtab_stats = json!({ "prefix": "trimtab." });
+    let name = extension(
+        "name",
+        "matching.common_inputs.stats.v3.StatFullNameMatchInput",
+        json!({}),
+    );
+    let drop = extension(
+        "drop",
+        "stat_sinks.open_telemetry.v3.SinkConfig.DropAction",
+        json!({}),
+    );
+
+    // An export that may have arrived is not sent again, because it would count twice.
+    let retry = json!({ "retry_on": "connect-failure", "num_retries": 2 });
+    let headers: Vec<Value> = part_of
+        .into_iter()
+        .map(|release| json!({ "key": PART_OF_HEADER, "value": release }))
+        .collect();
+    let sink = json!({
+        "grpc_service": {
+            "envoy_grpc": { "cluster_name": cluster },
+            "retry_policy": retry,
+            "initial_metadata": headers,
+        },
+        "report_counters_as_deltas": true,
+        "report_histograms_as_deltas": true,
+        "max_data_points_per_request": POINTS_PER_EXPORT_MAX,
+        "custom_metric_conversions": { "matcher_list": { "matchers": [{
+            "predicate": {
+                "not_matcher": { "single_predicate": { "input": name, "value_match": trimtab_stats } },
+            },
+            "on_match": { "action": drop },
+        }] } },
+    });
+    let sink = extension("trimtab", "stat_sinks.open_telemetry.v3.SinkConfig", sink);
+
+    let buckets = json!({ "match": trimtab_stats, "buckets": BOUNDS_US[..] });
+    [
+        ("stats_flush_interval", json!("1s")),
+        ("stats_eviction_interval", json!("60s")),
+        (
+            "stats_config",
+            json!({ "histogram_bucket_settings": [buckets] }),
+        ),
+        ("stats_sinks", json!([sink])),
+    ]
+}
+
+/// The HTTP filter that finds what the loggers cannot read by themselves. It runs only on routes
+/// that have a configuration for it.
+pub(in crate::adapters::xds) fn filter(edge: &EdgeConfig) -> Value {
+    let methods = if edge.has_no_methods {
+        "local function method_of() return 'other' end\nlocal function on_not_found() end\n"
+    } else {
+        include_str!("method.lua")
+    };
+    let setting = format!("local READS_BODIES = {}\n", !edge.has_no_bodies);
+    let features = include_str!("response_features.lua");
+    let filter = include_str!("filter.lua");
+    let script = [&setting, methods, features, filter].concat();
+
+    let config = json!({ "default_source_code": { "inline_string": script } });
+    let mut filter = extension(FILTER, "filters.http.lua.v3.Lua", config);
+    filter["disabled"] = json!(true);
+    filter
+}
+
+/// The access loggers of a connection manager. The manager must flush them each second.
+pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
+    let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
+        .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
+    let any_code = |codes: &[(&str, u64)]| {
+        let filters: Vec<Value> = codes
+            .iter()
+            .map(|(op, code)| compare("status_code_filter", op, *code))
+            .collect();
+        json!({ "or_filter": { "filters": filters } })
+    };
+    // An interim response, such as 103 Early Hints, is no answer.
+    let answered = any_code(&[("GE", 200), ("EQ", 101)]);
+    let unanswered = any_code(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)]);
+
+    let by_method = format!("{METHOD_AND_SET}|||{STATUS}|{TARGET}");
+    let by_wait = |name, wait: &str| {
+        let key = format!("{METHOD_AND_SET}|{INSTANCE}|{IS_SENT}+{wait}||||{TARGET}");
+        json!({ "counters": [stat(name, &key, None)] })
+    };
+
+    let latency = latency();
+    // Only a route with the Lua filter has a name.
+    let by_group = format!("||%ROUTE_NAME%|{STATUS}|{TARGET}");
+    let requests = json!({ "histograms": [stat("requests", &by_group, Some(&latency))] });
+
+    let by_instance = format!("|{INSTANCE}||{STATUS}|{TARGET}");
+    let instances = json!({ "counters": [
+        stat("instance_requests", &by_instance, None),
+        stat("instance_micros", &by_instance, Some(&latency)),
+    ] });
+
+    let methods = json!({ "counters": [
+        stat("method_requests", &by_method, None),
+        stat("method_micros", &by_method, Some(&latency)),
+        stat("method_body_micros", &by_method, Some(&body_time())),
+        stat("method_bytes", &by_method, Some("%BYTES_SENT%")),
+    ] });
+
+    let by_features =
+        format!("{METHOD_AND_SET}|{INSTANCE}|%DYNAMIC_METADATA(trimtab:sample)%|{STATUS}|{TARGET}");
+    let samples = json!({ "counters": [stat("samples", &by_features, None)] });
+    let long_requests = json!({ "counters": [stat("open", &format!("||||||{TARGET}"), None)] });
+
+    let mut loggers = vec![
+        logger(&[&ended, &answered], requests),
+        logger(&[&ended, &names_instance(), &answered], instances),
+        logger(&[&ended, &has_metadata("method"), &answered], methods),
+        logger(&[&ended, &has_metadata("sample")], samples),
+        logger(&[&open], long_requests),
+        logger(&[&ended, &unanswered], by_wait("cancelled", &cancel_wait())),
+    ];
+
+    if edge.namespace.is_some() {
+        let by_origin =
+            format!("||%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%|{STATUS}|{TARGET}");
+        let sampled = json!({ "runtime_filter": {
+            "runtime_key": "trimtab.origin_sample",
+            "percent_sampled": { "numerator": 100 / ORIGIN_SAMPLE },
+            "use_independent_randomness": true,
+        } });
+        let successes = json!({ "counters": [
+            stat("origin_successes", &by_origin, None),
+            stat("origin_micros", &by_origin, Some(&latency)),
+        ] });
+        let others = json!({ "counters": [stat("origin_others", &by_origin, None)] });
+        loggers.push(logger(&[&ended, &sampled, &answered], successes));
+        loggers.push(logger(&[&ended, &names_instance(), &answered], others));
+    }
+
+    for millis in WAITS_SECONDS.map(|seconds| seconds * 1_000) {
+        // Open calls are flushed once per second, so a window of one second counts each call once.
+        // The window starts 100 ms before the wait, because Envoy's timers can be a little early.
+        let [window_start, window_end] = [("GE", millis - 100), ("LE", millis + 899)]
+            .map(|(op, ms)| compare("duration_filter", op, ms));
+        loggers.push(logger(
+            &[&open, &unanswered, &window_start, &window_end],
+            by_wait("waiting", &millis.to_string()),
+        ));
+    }
+
+    loggers
+}
+
+/// Whether the Lua filter has set this key.
+fn has_metadata(key: &str) -> Value {
+    let matcher = json!({
+        "filter": "trimtab",
+        "path": [{ "key": key }],
+        "value": { "present_match": true },
+    });
+    json!({ "metadata_filter": { "matcher": matcher, "match_if_key_not_found": false } })
+}
+
+/// The calls whose instance is reported: those with details, and those that may be no success.
+fn names_instance() -> Value {
+    let content_type = json!({
+        "name": "content-type",
+        "string_match": { "prefix": "application/grpc" },
+    });
+    // For a call that is not gRPC, Envoy derives a gRPC status from the HTTP status.
+    let grpc_error = json!({ "and_filter": { "filters": [
+        { "header_filter": { "header": content_type } },
+        { "grpc_status_filter": { "statuses": ["OK"], "exclude": true } },
+    ] } });
+
+    json!({ "or_filter": { "filters": [
+        has_metadata("method"),
+        compare("status_code_filter", "GE", 300),
+        { "response_flag_filter": {} },
+        grpc_error,
+    ] } })
+}
+
+/// The microseconds from the end of the request to the final response headers. An instance can
+/// answer before that end. If Envoy answers itself, any number serves.
+fn latency() -> String {
+    let since =
+        |start| json!({ "command": "COMMON_DURATION", "param": format!("{start}:DS_TX_BEG:us") });
+    let operators = json!({ "operators": [since("US_TX_END"), since("US_TX_BEG"), "DURATION"] });
+    format!("%COALESCE({operators})%")
+}
+
+/// The microseconds from the final response headers to the end of the response. A response that has
+/// no end from an instance has broken or was closed, and then any number serves.
+fn body_time() -> String {
+    let body = json!({ "command": "COMMON_DURATION", "param": "DS_TX_BEG:US_RX_END:us" });
+    format!("%COALESCE({})%", json!({ "operators": [body, "DURATION"] }))
+}
+
+fn cancel_wait() -> String {
+    let cases: String = CANCEL_WAITS_MS
+        .iter()
+        .rev()
+        .map(|ms| format!("request.duration >= duration('{ms}ms') ? {ms} : "))
+        .collect();
+    format!("%CEL({cases}0)%")
+}
+
+fn compare(filter: &str, op: &str, value: u64) -> Value {
+    json!({ filter: { "comparison": { "op": op, "value": { "default_value": value } } } })
+}
+
+/// Without a `value`, each call adds 1.
+fn stat(name: &str, key: &str, value: Option<&str>) -> Value {
+    let stat = json!({ "name": name, "tags": [{ "name": "key", "value_format": key }] });
+    match value {
+        Some(format) => json!({ "stat": stat, "value_format": format }),
+        None => json!({ "stat": stat, "value_fixed": 1 }),
+    }
+}
+
+fn logger(filters: &[&Value], mut stats: Value) -> Value {
+    stats["stats_scope"] = json!({
+        "prefix": "trimtab",
+        "enable_eviction": true,
+        "max_counters": SERIES_MAX,
+        "max_histograms": SERIES_MAX / 5,
+    });
+
+    let mut logger = extension("trimtab", "access_loggers.stats.v3.Config", stats);
+    logger["filter"] = match filters {
+        [filter] => json!(filter),
+        all => json!({ "and_filter": { "filters": all } }),
+    };
+    logger
+}

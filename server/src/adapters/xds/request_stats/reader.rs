@@ -1,0 +1,318 @@
+//! Converts the exports of all Envoys to calls (pure).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use trimtab_load::dependencies::Requests;
+use trimtab_load::load::Load;
+use trimtab_load::samples::Sampled;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::latency::Latencies;
+use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
+use trimtab_proto::xds::v1::{ExportMetricsServiceRequest, HistogramDataPoint, KeyValue};
+use trimtab_registry::name::ServiceName;
+
+use super::config::ORIGIN_SAMPLE;
+use crate::adapters::xds::names;
+use crate::adapters::xds::report::{Report, Target};
+use crate::callers::reports::hang_limits::HangLimits;
+use crate::callers::views::encoded_view::Published;
+
+/// Envoy's response flags for a call that reached no instance.
+const NOT_REACHED: &[&str] = &["UF", "UH", "UO", "NC"];
+
+/// Envoy's response flags for a call that the instance ended early.
+const UPSTREAM_ENDED: &[&str] = &["UC", "UR", "UPE"];
+
+/// Envoy's response flags for a call that its caller ended early, or that was idle for too long.
+const DOWNSTREAM_ENDED: &[&str] = &["DC", "DR", "DPE", "SI"];
+
+/// The number of fields in the tag of a series, which are separated by `|`.
+const TAG_FIELDS: usize = 8;
+
+/// The tag of a series. [`super::config`] describes its format.
+struct Key<'a> {
+    method: &'a str,
+    set: Option<u8>,
+    sub_zone: &'a str,
+    /// A value that depends on the metric, such as the wait of a call or the host of its origin.
+    extra: &'a str,
+    status: Status,
+    group: &'a str,
+    cluster: &'a str,
+}
+
+/// Converts one export to a report. Series that it does not understand are ignored.
+pub(in crate::adapters::xds) fn read(
+    now: Duration,
+    export: &ExportMetricsServiceRequest,
+    hangs: &mut HangLimits,
+    latest: impl Fn(&ServiceName) -> Arc<Published>,
+) -> Report {
+    let metrics = export
+        .resource_metrics
+        .iter()
+        .flat_map(|resource| &resource.instrumentation_library_metrics)
+        .flat_map(|scope| &scope.metrics);
+    let mut report = Report::default();
+
+    // The histograms of answered calls are read first, because their latencies decide which of the
+    // waiting calls count as hanging.
+    for point in metrics
+        .clone()
+        .flat_map(|metric| &metric.histogram)
+        .flat_map(|histogram| &histogram.data_points)
+    {
+        if let Some(key) = Key::parse(&point.attributes)
+            && let Some(target) = Target::find(key.cluster, key.group, &latest)
+            && let Some(timed) = latencies(point)
+        {
+            if key.status.outcome() == Outcome::Success {
+                hangs
+                    .waits(target.service())
+                    .add_answers(now, &target.group, &timed.latencies);
+            }
+            count_requests(&mut report, &key, &target, timed);
+        }
+    }
+
+    let mut targets = HashMap::new();
+    for metric in metrics {
+        for point in metric.sum.iter().flat_map(|sum| &sum.data_points) {
+            if let Some(key) = Key::parse(&point.attributes)
+                && let Ok(value @ 1..) = u64::try_from(point.as_int)
+                && let Some(target) = targets
+                    .entry((key.cluster, key.group))
+                    .or_insert_with(|| Target::find(key.cluster, key.group, &latest))
+                && let Some(status) = status(now, hangs, &metric.name, &key, target)
+            {
+                count(
+                    &mut report,
+                    &metric.name,
+                    &Key { status, ..key },
+                    target,
+                    value,
+                );
+            }
+        }
+    }
+
+    report
+}
+
+/// The status under which a series counts, or `None` if its calls do not count now. A call that
+/// hangs counts while it waits, and not again when it is cancelled.
+fn status(
+    now: Duration,
+    hangs: &mut HangLimits,
+    metric: &str,
+    key: &Key<'_>,
+    target: &Target,
+) -> Option<Status> {
+    let service = target.service();
+    match (metric, key.wait()) {
+        ("trimtab.waiting", wait) => {
+            let wait = wait?;
+            hangs.waits(service).add_waiting(now, &target.group);
+            (wait == hangs.limit(service)).then_some(Status::TIMEOUT)
+        }
+        ("trimtab.cancelled", Some(wait)) if hangs.waits(service).is_unusual(wait) => {
+            (wait < hangs.limit(service)).then_some(Status::TIMEOUT)
+        }
+        ("trimtab.cancelled", _) => Some(Status::CANCELLED),
+        _ => Some(key.status),
+    }
+}
+
+/// Adds a point of the histogram, which has all calls that got a response.
+fn count_requests(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
+    let status = key.status;
+    let requests = timed.latencies.requests();
+
+    if status == Status::NO_INSTANCE {
+        report.add_refused(target, requests);
+    } else {
+        let load = load(status, requests, status.is_overload());
+        let is_success = status.outcome() == Outcome::Success;
+        report.add_to_group(target, if is_success { load.merge(timed) } else { load });
+    }
+
+    // The calls of a route with a name are also in the series by method.
+    if key.extra.is_empty() {
+        let sums = Sums {
+            requests,
+            micros: timed.latency_total.as_micros() as u64,
+            ..Sums::default()
+        };
+        report.add_row(target, method::OTHER, key.row(sums));
+    }
+}
+
+/// Adds the value of one counter or gauge to the part of the report that its metric belongs to.
+fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+    let status = key.status;
+    let mut sums = Sums::default();
+    match metric {
+        "trimtab.open" => return report.add_in_flight(target, value),
+        "trimtab.instance_requests" if status != Status::NO_INSTANCE => {
+            let is_ambiguous = false;
+            return report.add_to_instance(target, key.sub_zone, load(status, value, is_ambiguous));
+        }
+        "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
+            return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
+        }
+        "trimtab.origin_successes" | "trimtab.origin_micros" | "trimtab.origin_others" => {
+            return count_origin(report, metric, key, target, value);
+        }
+        "trimtab.samples" => return report.add_samples(target, key.sampled(), value),
+        "trimtab.cancelled" | "trimtab.waiting" => {
+            let is_ambiguous = true;
+            report.add_requests(target, key.sub_zone, load(status, value, is_ambiguous));
+            sums.requests = value;
+        }
+        "trimtab.method_requests" => sums.requests = value,
+        "trimtab.method_micros" => sums.micros = value,
+        "trimtab.method_body_micros" => sums.body_micros = value,
+        "trimtab.method_bytes" => sums.bytes = value,
+        _ => return,
+    }
+
+    report.add_row(target, key.method, key.row(sums));
+}
+
+/// Counts a call of a gateway for the host that has made it. Both loggers see calls of all
+/// statuses, and each status is taken from only one of them.
+fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+    let Ok(host) = key.extra.parse() else {
+        return;
+    };
+
+    let estimate = value.saturating_mul(ORIGIN_SAMPLE);
+    let requests = match (metric, key.status.outcome() == Outcome::Success) {
+        ("trimtab.origin_successes", true) => Requests::from_successes(estimate, Duration::ZERO),
+        ("trimtab.origin_micros", true) => {
+            Requests::from_successes(0, Duration::from_micros(estimate))
+        }
+        ("trimtab.origin_others", false) => {
+            Requests::from_load(&Load::from_status(key.status, value))
+        }
+        _ => return,
+    };
+
+    let sum = report
+        .origins
+        .entry((host, target.service().clone()))
+        .or_default();
+    *sum = sum.merge(requests);
+}
+
+/// The load of calls with one status. `is_ambiguous` marks failures that can also occur with a
+/// healthy instance: some callers always exceed a rate limit, or give up a long poll.
+fn load(status: Status, requests: u64, is_ambiguous: bool) -> Load {
+    let load = Load::from_status(status, requests);
+    Load {
+        ambiguous_errors: if is_ambiguous { load.errors } else { 0 },
+        last_request_age: Some(Duration::ZERO),
+        ..load
+    }
+}
+
+fn latencies(point: &HistogramDataPoint) -> Option<Load> {
+    let counts: Option<Vec<u32>> = point
+        .bucket_counts
+        .iter()
+        .map(|count| (*count).try_into().ok())
+        .collect();
+    let latencies = Latencies::from_counts(&counts?).ok()?;
+    if latencies.requests() == 0 {
+        return None;
+    }
+
+    Some(Load {
+        latencies,
+        // The cast saturates, and makes NaN 0.
+        latency_total: Duration::from_micros(point.sum as u64),
+        ..Load::default()
+    })
+}
+
+impl Key<'_> {
+    /// Parses the first tag that has this format. The user's configuration can add other tags.
+    fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
+        tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
+            let mut fields = tag.string_value.splitn(TAG_FIELDS, '|');
+            let (method, set) = fields.next()?.split_once('#').unwrap_or_default();
+            Some(Key {
+                method,
+                set: set.parse().ok().filter(|set| *set < BUCKET_SETS),
+                sub_zone: fields.next()?,
+                extra: fields.next()?,
+                status: classify(
+                    fields.next()?.parse().unwrap_or(0),
+                    fields.next()?,
+                    fields.next()?,
+                ),
+                group: fields.next()?,
+                cluster: fields.next()?,
+            })
+        })
+    }
+
+    /// The wait of a call without a response. `None` while the request was not sent completely.
+    fn wait(&self) -> Option<Duration> {
+        let millis = self.extra.strip_prefix("0+")?.parse().ok()?;
+        Some(Duration::from_millis(millis))
+    }
+
+    /// Reads the result of `compare` in `response_features.lua`.
+    fn sampled(&self) -> Sampled {
+        let mut parts = self.extra.split(',');
+        let body = parts.next();
+        Sampled {
+            method: self.method.to_owned(),
+            status: self.status,
+            set: self.set,
+            instance: names::instance(self.sub_zone),
+            has_fields: body == Some("fields"),
+            is_compressed: body == Some("compressed"),
+            lost: parts.map(str::to_owned).collect(),
+        }
+    }
+
+    fn row(&self, sums: Sums) -> Row {
+        Row {
+            status: self.status,
+            set: self.set,
+            sums,
+        }
+    }
+}
+
+/// The status of a call, from its HTTP code, its gRPC status and Envoy's response flags.
+///
+/// `flags` is a list separated by commas, or `-` if there are none.
+fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
+    let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
+    let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
+    let grpc = number.trim_start_matches('=').parse().ok();
+    let status = match grpc {
+        Some(grpc) if code == 200 => Status::grpc(grpc),
+        _ => Status::http(code),
+    };
+    // Envoy gives UNKNOWN to a gRPC response that has no status yet.
+    let is_unfinished = (200..300).contains(&code) && matches!(grpc, None | Some(2));
+
+    match status.outcome() {
+        // Either side can close a WebSocket, so after the upgrade the flags show no failure.
+        _ if code == 101 => status,
+        Outcome::Failure if has(NOT_REACHED) => Status::NO_INSTANCE,
+        _ if has(&["UT"]) => Status::TIMEOUT,
+        _ if is_unfinished && has(UPSTREAM_ENDED) => Status::BROKEN,
+        Outcome::Failure if has(UPSTREAM_ENDED) => Status::RESET,
+        _ if is_unfinished && has(DOWNSTREAM_ENDED) => Status::STREAM_CLOSED,
+        // Any visitor can send a gRPC request to a web page. That is no failure of the instance.
+        _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,
+        _ => status,
+    }
+}

@@ -1,0 +1,110 @@
+//! Alarms about calls: releases that fail, are slow, or do not get their share (pure).
+//!
+//! `trimtab_load::findings` decides what is wrong. This module adds the advice.
+
+use std::time::Duration;
+
+use trimtab_load::findings::{Finding, Kind, Raised, Subject};
+use trimtab_load::load::Load;
+use trimtab_load::rate::{may_be_chance, misses_share};
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::notice::Verb;
+use trimtab_registry::route::WHOLE;
+use trimtab_registry::view::ServiceView;
+
+use super::{action, alarm};
+
+/// Smaller deviations of a share raise no alarm.
+const SHARE_TOLERANCE: f64 = 0.01;
+
+/// The alarm for a finding. `rollback_advice` removes the advice to roll back where the
+/// registry knows better.
+pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
+    let group = finding.subject.group().or(finding.only_release.as_ref());
+    let mut raised = Alarm {
+        group: group.map(ToString::to_string).unwrap_or_default(),
+        details: finding.details,
+        ..alarm(alarm_kind(finding.subject.kind()), finding.message)
+    };
+
+    if let Subject::Instance(_, id, _) = &finding.subject {
+        raised.advice = "The other instances do better, so drain it".to_owned();
+        raised.action = action(Verb::Drain, service, id.as_str());
+    } else if let Some(suspect) = &finding.suspect {
+        raised.advice = format!("If {suspect} is the cause");
+        raised.action = action(Verb::Rollback, service, suspect.as_str());
+    }
+    raised
+}
+
+/// The finding that an alarm of this age stands for. `None` if the alarm is not about calls.
+pub(in crate::monitor) fn to_raised(alarm: &Alarm, age: Duration) -> Option<Raised> {
+    let kinds = [
+        Kind::ServiceHighErrorRate,
+        Kind::ReleaseHighErrorRate,
+        Kind::ReleaseHighLatency,
+        Kind::InstanceHighErrorRate,
+    ];
+    Some(Raised {
+        kind: kinds
+            .into_iter()
+            .find(|kind| alarm_kind(*kind) == alarm.kind())?,
+        group: alarm.group.parse().ok(),
+        age,
+    })
+}
+
+fn alarm_kind(kind: Kind) -> AlarmKind {
+    match kind {
+        Kind::ServiceHighErrorRate => AlarmKind::HighErrorRate,
+        Kind::ReleaseHighErrorRate => AlarmKind::ReleaseHighErrorRate,
+        Kind::ReleaseHighLatency => AlarmKind::ReleaseHighLatency,
+        Kind::InstanceHighErrorRate => AlarmKind::InstanceHighErrorRate,
+    }
+}
+
+/// Alarms about releases whose share of the calls differs much from their weight. Valid only
+/// when all counted calls are later than the last change of the route.
+pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
+    let total = load
+        .groups
+        .keys()
+        .filter(|called| called.is_some())
+        .map(|called| load.by_weight(called, Load::independent_requests))
+        .fold(0, u64::saturating_add);
+    if total == 0 {
+        return Vec::new();
+    }
+
+    let shares = view.groups.iter().filter_map(|(group, _)| {
+        let requests = load.by_weight(&Some(group.clone()), Load::independent_requests);
+        let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
+        let seen = requests as f64 / total as f64;
+        let has_too_many =
+            seen > 2.0 * intended + SHARE_TOLERANCE && !may_be_chance(requests, total, intended);
+        if !has_too_many && !misses_share(requests, total, intended) {
+            return None;
+        }
+
+        let message = format!(
+            "{group} gets {} of the calls, and its share is {}: callers do not reach its \
+                 instances, or use an older route",
+            percent(seen),
+            percent(intended)
+        );
+        Some(Alarm {
+            group: group.to_string(),
+            ..alarm(AlarmKind::TrafficSplitMismatch, message)
+        })
+    });
+    shares.collect()
+}
+
+fn percent(part: f64) -> String {
+    format!("{:.1}%", part * 100.0)
+}
+
+#[cfg(test)]
+mod tests;

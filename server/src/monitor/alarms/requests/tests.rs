@@ -1,0 +1,371 @@
+//! Tests of the alarms about calls.
+
+use std::collections::BTreeMap;
+
+use trimtab_load::findings::Evidence;
+use trimtab_load::last_minutes::LongWindows;
+use trimtab_load::load::Called;
+use trimtab_load::rate::Rate;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::latency::Latencies;
+use trimtab_proto::v1::Severity;
+use trimtab_registry::name::{GroupName, InstanceId};
+
+use super::*;
+use crate::callers::views::fallback::testing::Catalog;
+use crate::monitor::alarms::texts;
+
+/// The alarms that the last 10 seconds raise.
+fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
+    let evidence = Evidence {
+        view,
+        recent,
+        long: &LongWindows::default(),
+        is_settled: true,
+        raised: &[],
+    };
+    let findings = evidence.findings().into_iter();
+    findings
+        .map(|finding| from_finding(&view.service, finding))
+        .collect()
+}
+
+/// The reports of some identities. An empty identity has no TLS.
+fn observed(reports: &[(&str, &BTreeMap<Called, Load>)]) -> ServiceLoad {
+    let mut all = ServiceLoad::default();
+    for (identity, loads) in reports {
+        for (called, load) in *loads {
+            let sum = all.groups.entry(called.clone()).or_default();
+            *sum = sum.merge(*load);
+        }
+        if !identity.is_empty() && loads.values().any(|load| load.errors > 0) {
+            all.identities
+                .insert((*identity).to_owned(), (*loads).clone());
+        }
+    }
+    all
+}
+
+fn load(requests: u64, errors: u64) -> Load {
+    Load {
+        requests,
+        errors,
+        ..Load::default()
+    }
+}
+
+fn half_and_half(loads: [(&str, Load); 2]) -> (ServiceView, BTreeMap<Called, Load>) {
+    let mut catalog = Catalog::with(&[("v41", 1), ("v44", 1)]);
+    catalog.weigh(&[("v41", 5_000), ("v44", 5_000)]);
+    let called = |name: &str| (!name.is_empty()).then(|| GroupName::parse(name).expect("valid"));
+    let loads = loads.into_iter().map(|(name, load)| (called(name), load));
+    (catalog.view(), loads.collect())
+}
+
+#[track_caller]
+fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
+    let (view, loads) = half_and_half(loads);
+    assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), alarms);
+}
+
+#[test]
+fn failing_release_is_named_with_its_numbers() {
+    let alarm = "v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the cause: \
+                 trimtab rollback catalog v44";
+    let of_all = "15.1% of the 1209 calls to catalog fail";
+    assert_failures(
+        [("v41", load(600, 0)), ("v44", load(609, 182))],
+        &[alarm, of_all],
+    );
+    assert_failures([("v41", load(600, 30)), ("v44", load(609, 29))], &[]);
+}
+
+#[test]
+fn false_successes_neither_hide_failures_nor_blame_another_identity() {
+    let (view, failing) = half_and_half([("v41", load(600, 300)), ("v44", load(600, 300))]);
+    let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
+    let reports = [("web", &failing), ("eve", &forged)];
+    let alarm = "50.0% of the 1200 calls to catalog fail. web reported 600 of the 600 failed calls";
+    assert_eq!(texts(alarms_of(&view, &observed(&reports))), [alarm]);
+
+    let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
+    let (_, forged) = half_and_half([("v41", load(0, 0)), ("v44", load(100_000, 0))]);
+    let reports = [("web", &canary), ("eve", &forged)];
+    let alarms = texts(alarms_of(&view, &observed(&reports)));
+    assert!(alarms[0].starts_with("v44 fails 30.0%"), "{alarms:?}");
+
+    let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
+    for (errors, source) in [(0, "Only the reports of several"), (10, "eve reported 10")] {
+        let (_, forged) = half_and_half([("v41", load(20_000, 0)), ("v44", load(errors, errors))]);
+        let reports = [("web", &equal), ("eve", &forged)];
+        let alarms = texts(alarms_of(&view, &observed(&reports)));
+        assert!(alarms[0].contains(source), "{alarms:?}");
+    }
+}
+
+#[test]
+fn alarm_when_all_calls_to_a_service_fail() {
+    let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
+    assert_failures(both, &["all 1200 calls to catalog fail"]);
+    let alarm = "all 600 calls to catalog fail; 600 found no instance that callers reach";
+    assert_failures([("v41", load(0, 0)), ("", load(600, 600))], &[alarm]);
+    let alarm = "30.0% of the 1200 calls to catalog fail";
+    assert_failures([("v41", load(600, 180)), ("v44", load(600, 180))], &[alarm]);
+    assert_failures([("v41", load(9, 9)), ("v44", load(0, 0))], &[]);
+    assert_failures([("v41", load(600, 24)), ("v44", load(600, 24))], &[]);
+}
+
+#[test]
+fn failed_calls_from_before_a_rollback_give_no_alarm() {
+    let view = Catalog::with(&[("v41", 1), ("v44", 1)]).view();
+    let called = |name: &str| Some(GroupName::parse(name).expect("valid"));
+    let loads = [
+        (called("v41"), load(600, 0)),
+        (called("v44"), load(600, 180)),
+    ]
+    .into();
+    assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), [""; 0]);
+}
+
+#[test]
+fn only_release_is_not_rolled_back_without_evidence_about_its_switch() {
+    let view = Catalog::with(&[("v44", 1)]).view();
+    let group = GroupName::parse("v44").expect("valid");
+    let loads = [(Some(group), load(600, 60))].into();
+    let alarm = "10.0% of the 600 calls to catalog fail";
+    assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), [alarm]);
+}
+
+#[test]
+fn release_that_callers_do_not_reach_misses_its_share() {
+    let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", load(0, 0))]);
+    let alarms = texts(shares(&view, &observed(&[("", &loads)])));
+    let alarm = "v44 gets 0.0% of the calls, and its share is 50.0%: callers do not reach its \
+                 instances, or use an older route";
+    assert_eq!(alarms, [alarm]);
+    let (view, loads) = half_and_half([("v41", load(330, 0)), ("v44", load(270, 0))]);
+    assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
+}
+
+#[test]
+fn slow_release_is_compared_with_the_fastest() {
+    let took = |millis| {
+        let mut latencies = Latencies::default();
+        (0..100).for_each(|_| latencies.count(Duration::from_millis(millis)));
+        Load {
+            latencies,
+            ..load(100, 0)
+        }
+    };
+    let (view, loads) = half_and_half([("v41", took(2)), ("v44", took(100))]);
+    let alarms = texts(alarms_of(&view, &observed(&[("", &loads)])));
+    assert_eq!(alarms.len(), 1);
+    assert!(alarms[0].starts_with("v44 is slow: half of its calls take more than "));
+}
+
+#[test]
+fn calls_by_name_do_not_count_for_shares() {
+    let (view, loads) = half_and_half([("v41", load(9_000, 0)), ("v44", load(300, 0))]);
+    let mut load = observed(&[("", &loads)]);
+    assert_eq!(shares(&view, &load).len(), 1);
+    load.by_name
+        .insert(GroupName::parse("v41").ok(), self::load(8_700, 0));
+    assert_eq!(texts(shares(&view, &load)), [""; 0]);
+}
+
+#[test]
+fn client_errors_count_only_in_comparison() {
+    let refused = |client_errors| Load {
+        client_errors,
+        ..load(600, 0)
+    };
+    assert_failures([("v41", refused(400)), ("v44", refused(420))], &[]);
+    let alarm = "v44 has no success in 100.0% of its 600 calls, v41 10.0%. If v44 is the cause: trimtab rollback catalog v44";
+    assert_failures([("v41", refused(60)), ("v44", refused(600))], &[alarm]);
+}
+
+#[test]
+fn unreachable_calls_are_failures_of_their_group() {
+    let unreachable = Load {
+        unreachable: 300,
+        ..Load::default()
+    };
+    let alarm = "v44 fails 100.0% of its 300 calls, v41 0.0%; 300 found it unreachable. If v44 is the cause: trimtab rollback catalog v44";
+    assert_failures([("v41", load(600, 0)), ("v44", unreachable)], &[alarm]);
+}
+
+#[test]
+fn errors_of_grpc_clients_need_an_unusual_rate_or_most_calls() {
+    let has_alarm = |errors, (requests, faults)| {
+        let grpc = Load {
+            ambiguous_errors: errors,
+            ..load(600, errors)
+        };
+        let (view, loads) = half_and_half([("v41", grpc), ("v44", grpc)]);
+        let load = ServiceLoad {
+            earlier: Rate { requests, faults },
+            ..observed(&[("", &loads)])
+        };
+        !alarms_of(&view, &load).is_empty()
+    };
+    assert!(!has_alarm(60, (0, 0)), "the first calls");
+    assert!(!has_alarm(60, (36_000, 3_500)), "as always");
+    assert!(has_alarm(60, (36_000, 40)), "more than before");
+    assert!(has_alarm(400, (36_000, 24_000)), "most calls");
+}
+
+/// The alarms of two groups with three instances and 600 calls each.
+fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Vec<String> {
+    let mut catalog = Catalog::with(&[("v41", 3), ("v44", 3)]);
+    catalog.weigh(&[("v41", 5_000), ("v44", 5_000)]);
+    let errors = |group: &str| {
+        let of_group = failing.iter().filter(|(id, _)| id.starts_with(group));
+        load(600, of_group.map(|(_, errors)| errors).sum())
+    };
+    let (_, loads) = half_and_half([("v41", errors("v41")), ("v44", errors("v44"))]);
+    let mut service = observed(&[("", &loads)]);
+    for (id, errors) in failing.iter().chain(forged) {
+        let group = GroupName::parse(&id[..3]).expect("valid");
+        let instances = service.instances.entry(group).or_default();
+        let sum = instances
+            .entry(InstanceId::parse(id).expect("valid"))
+            .or_default();
+        *sum = sum.merge(load(*errors, *errors));
+    }
+    texts(alarms_of(&catalog.view(), &service))
+}
+
+#[test]
+fn faulty_instance_is_named_and_its_release_is_not() {
+    let alarm = "instance v44-1 has 200 of the 201 failed calls of v44. The other instances do \
+                 better, so drain it: trimtab instance drain catalog v44-1";
+    let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
+    assert_eq!(alarms, [alarm, "16.8% of the 1200 calls to catalog fail"]);
+}
+
+#[test]
+fn more_harm_never_gives_a_less_severe_alarm() {
+    for (requests, is_critical) in [(40, false), (100, true), (900, true), (1_000, true)] {
+        let (view, loads) = half_and_half([
+            ("v41", load(1_000 - requests, 0)),
+            ("v44", load(requests, requests)),
+        ]);
+        let alarms = alarms_of(&view, &observed(&[("", &loads)]));
+        let has_critical = alarms
+            .iter()
+            .any(|alarm| alarm.severity() == Severity::Critical);
+        assert_eq!(has_critical, is_critical, "{alarms:?}");
+    }
+}
+
+/// Callers have ejected one of the two instances during an outage of a dependency.
+#[test]
+fn instance_without_calls_does_not_make_the_other_one_an_outlier() {
+    let group = GroupName::parse("v41").expect("valid");
+    let mut service = observed(&[("", &[(Some(group.clone()), load(600, 180))].into())]);
+    let id = InstanceId::parse("v41-0").expect("valid");
+    service
+        .instances
+        .insert(group, [(id, load(180, 180))].into());
+    let alarms = alarms_of(&Catalog::with(&[("v41", 2)]).view(), &service);
+    let kinds = Vec::from_iter(alarms.iter().map(Alarm::kind));
+    assert_eq!(kinds, [AlarmKind::HighErrorRate]);
+}
+
+/// As above, but a third instance had a failure before it was removed.
+#[test]
+fn removed_instance_does_not_make_another_one_an_outlier() {
+    let group = GroupName::parse("v41").expect("valid");
+    let mut service = observed(&[("", &[(Some(group.clone()), load(600, 181))].into())]);
+    let instances = [("v41-0", load(180, 180)), ("removed", load(1, 1))]
+        .map(|(id, load)| (InstanceId::parse(id).expect("valid"), load));
+    service.instances.insert(group, instances.into());
+
+    let alarms = alarms_of(&Catalog::with(&[("v41", 2)]).view(), &service);
+    let kinds: Vec<_> = alarms.iter().map(Alarm::kind).collect();
+    assert_eq!(kinds, [AlarmKind::HighErrorRate]);
+}
+
+#[test]
+fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
+    let bad = [("v44-0", 20), ("v44-1", 16), ("v44-2", 24)];
+    assert!(
+        with_failing_instances(&bad, &[])
+            .iter()
+            .all(|alarm| !alarm.contains("drain"))
+    );
+    let with_faulty_control = [&bad[..], &[("v41-0", 200)]].concat();
+    for alarms in [
+        with_failing_instances(&with_faulty_control, &[]),
+        with_failing_instances(&bad, &[("v44-0", 1_000_000)]),
+    ] {
+        assert!(alarms[0].starts_with("v44 fails 10.0%"), "{alarms:?}");
+    }
+}
+
+#[test]
+fn sticky_calls_do_not_count_for_shares() {
+    let sticky = Load {
+        sticky_requests: 8_700,
+        ..load(9_000, 0)
+    };
+    let (view, loads) = half_and_half([("v41", sticky), ("v44", load(300, 0))]);
+    assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
+}
+
+#[test]
+fn redirects_count_only_in_place_of_successes() {
+    let redirects = Load {
+        redirects: 300,
+        ..load(600, 0)
+    };
+    let alarm = "v44 has no success in 50.0% of its 600 calls, v41 0.0%. If v44 is the cause: \
+                 trimtab rollback catalog v44";
+    assert_failures([("v41", load(600, 0)), ("v44", redirects)], &[alarm]);
+    let not_found = Load {
+        client_errors: 300,
+        ..load(600, 0)
+    };
+    assert_failures([("v41", not_found), ("v44", redirects)], &[]);
+}
+
+#[test]
+fn attempts_that_were_retried_do_not_make_the_service_fail() {
+    let retried = Load {
+        retried: 100,
+        ..load(600, 100)
+    };
+    assert_failures([("v41", retried), ("v44", retried)], &[]);
+}
+
+#[test]
+fn only_the_newest_release_is_slow_by_its_calls_in_flight() {
+    let slow = Load {
+        time_in_flight: Duration::from_secs(120),
+        ..load(60, 0)
+    };
+    for (loads, alarms) in [
+        ([("v41", load(60, 0)), ("v44", slow)], 1),
+        ([("v41", slow), ("v44", load(60, 0))], 0),
+    ] {
+        let (view, loads) = half_and_half(loads);
+        assert_eq!(alarms_of(&view, &observed(&[("", &loads)])).len(), alarms);
+    }
+}
+
+#[test]
+fn client_errors_of_one_sticky_user_raise_no_alarm() {
+    let status = trimtab_proto::requests::Status::http(404);
+    let canary = load(300, 0).merge(Load::from_status(status, 300));
+    let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", canary)]);
+    for (set, alarms) in [(None, 1), (Some(0), 0)] {
+        let mut load = observed(&[("", &loads)]);
+        let sums = Sums {
+            requests: 300,
+            ..Sums::default()
+        };
+        let table = load.tables.entry(GroupName::parse("v44").ok()).or_default();
+        table.add("GET /", Row { status, set, sums });
+        assert_eq!(alarms_of(&view, &load).len(), alarms);
+    }
+}

@@ -1,0 +1,229 @@
+//! Calls of callers: attempts, answers, failures and retries.
+
+use std::time::Duration;
+
+use trimtab_client::sticky::{BUCKETS, Bucket, StickyKey};
+use trimtab_tests::simulated_caller::{Attempts, Outcome, Picked};
+
+use crate::callers::CallerAction;
+use crate::chance::Chance;
+use crate::planted::Planted;
+use crate::world::{SERVICES, World};
+
+/// The maximum number of attempts of a call, as in the client.
+const ATTEMPTS_MAX: u32 = 17;
+/// The number of users that sticky calls are for.
+const KEYS: u64 = 40;
+
+/// A call between two attempts.
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) service: usize,
+    pub(crate) tie: Tie,
+    turn: Attempts,
+    /// The instances that it was sent to, over the connections that they still have.
+    pub(crate) tried: Vec<String>,
+    /// The group of the last of these instances.
+    pub(crate) failed_in: String,
+    /// The number of attempts so far.
+    pub(crate) attempts: u32,
+    /// Whether the call may be retried after an instance returned an error.
+    is_repeatable: bool,
+}
+
+/// What makes a call sticky.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tie {
+    Nothing,
+    /// The number of the user that the call is for.
+    Key(u64),
+    /// The bucket of the call that this call is a part of.
+    Bucket(u16),
+}
+
+/// A call that an instance is processing.
+#[derive(Debug)]
+pub(crate) struct UnderWay {
+    pub(crate) call: Call,
+    picked: Picked,
+    fails: bool,
+}
+
+impl Tie {
+    fn draw(chance: &mut Chance) -> Self {
+        match chance.between(0, 99) {
+            0..40 => Self::Key(chance.between(1, KEYS)),
+            40..45 => Self::Bucket(chance.between(0, u64::from(BUCKETS) - 1) as u16),
+            _ => Self::Nothing,
+        }
+    }
+}
+
+impl Call {
+    pub(crate) fn draw(service: usize, chance: &mut Chance) -> Self {
+        let tie = Tie::draw(chance);
+        let turn = match tie {
+            Tie::Nothing => Attempts::default(),
+            Tie::Bucket(number) => Attempts::sticky(None, Bucket::new(number)),
+            Tie::Key(number) => {
+                let key = StickyKey::new(format!("user-{number}"));
+                Attempts::sticky(Some(key), None)
+            }
+        };
+        Self {
+            service,
+            tie,
+            turn,
+            tried: Vec::new(),
+            failed_in: String::new(),
+            attempts: 0,
+            is_repeatable: chance.per_mille(500),
+        }
+    }
+}
+
+impl World {
+    /// Makes a caller call every service once.
+    pub(crate) fn call_all(&mut self, number: usize) -> Result<(), String> {
+        for service in 0..SERVICES.len() {
+            self.callers[number].made += 1;
+            let call = Call::draw(service, &mut self.chance);
+            self.attempt(number, call, true)?;
+        }
+        Ok(())
+    }
+
+    /// Sends a call. Tries again until an instance has the call, no instance is available, or the
+    /// call is lost.
+    pub(crate) fn attempt(
+        &mut self,
+        number: usize,
+        mut call: Call,
+        mut is_first: bool,
+    ) -> Result<(), String> {
+        let now = Duration::from_millis(self.now);
+        while call.attempts < ATTEMPTS_MAX {
+            let caller = &mut self.callers[number];
+            let name = SERVICES[call.service];
+            if self.setup.planted == Some(Planted::TurnsSkipped) {
+                for _ in 0..caller.chance.between(0, 9) {
+                    let (mut turn, rng) = (Attempts::default(), caller.chance.generator());
+                    if let Some(unused) = caller.core.pick(name, &mut turn, now, rng) {
+                        let not_sent = Outcome::NotSent;
+                        caller.core.end_request(unused, not_sent, &mut turn, now);
+                    }
+                }
+            }
+            let rng = caller.chance.generator();
+            let picked = caller.core.pick(name, &mut call.turn, now, rng);
+            self.check_pick(number, &call, picked.as_ref(), is_first)?;
+            is_first = false;
+            let Some(picked) = picked else {
+                self.counts.waits += 1;
+                self.callers[number].waiting.push(call);
+                return Ok(());
+            };
+            call.attempts += 1;
+            let instance = self.instance_of(&picked);
+            let peer = self.peer(number, call.service, instance);
+            if self.reaches(number, peer) {
+                if peer != instance {
+                    self.counts.misdirected += 1;
+                    let meant = &self.fleet[instance];
+                    if !self.ledger.may_be_retained(&meant.service, &meant.id) {
+                        self.callers[number].last_failure = self.now;
+                    }
+                }
+                self.hand_over_request(number, peer, call, picked);
+                return Ok(());
+            }
+            let is_dead = self.fleet[peer].is_dead();
+            let caller = &mut self.callers[number];
+            caller.last_failure = self.now;
+            call.tried.push(picked.instance().to_owned());
+            call.failed_in = picked.group().to_owned();
+            let lost = Outcome::ConnectionLost;
+            caller.core.end_request(picked, lost, &mut call.turn, now);
+            if !is_dead {
+                // The call may have reached the instance, so it is not retried.
+                break;
+            }
+        }
+        self.counts.requests_lost += 1;
+        self.callers[number].ended += 1;
+        Ok(())
+    }
+
+    fn hand_over_request(
+        &mut self,
+        number: usize,
+        instance: usize,
+        mut call: Call,
+        picked: Picked,
+    ) {
+        self.counts.requests += 1;
+        // Record this now and not when the call fails: by then the instance may have a new
+        // connection.
+        call.tried.push(picked.instance().to_owned());
+        let id = self.counts.requests;
+        let (wait, fails) = self.fleet[instance].serve(self.now, &mut self.chance);
+        let caller = &mut self.callers[number];
+        let under_way = UnderWay {
+            call,
+            picked,
+            fails,
+        };
+        caller.under_way.insert(id, under_way);
+        self.caller_at(number, wait, CallerAction::Answered(id));
+    }
+
+    /// An instance returns a response or an error.
+    pub(crate) fn request_ended(&mut self, number: usize, id: u64) -> Result<(), String> {
+        let now = Duration::from_millis(self.now);
+        let caller = &mut self.callers[number];
+        let Some(UnderWay {
+            mut call,
+            picked,
+            fails,
+        }) = caller.under_way.remove(&id)
+        else {
+            return Ok(());
+        };
+        call.failed_in = picked.group().to_owned();
+        let outcome = if fails {
+            Outcome::Failure
+        } else {
+            Outcome::Success
+        };
+        let is_suspicious = caller
+            .core
+            .end_request(picked, outcome, &mut call.turn, now);
+        if is_suspicious {
+            let wait = self.chance.between(0, 3);
+            self.caller_at(number, wait, CallerAction::CheckFailures(call.service));
+        }
+        if fails && call.is_repeatable {
+            self.counts.repeats += 1;
+            return self.attempt(number, call, false);
+        }
+        self.counts.requests_failed += u64::from(fails);
+        self.callers[number].ended += 1;
+        Ok(())
+    }
+
+    pub(crate) fn try_waiting(&mut self, number: usize, service: usize) -> Result<(), String> {
+        let all = std::mem::take(&mut self.callers[number].waiting);
+        let (now, later): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|call| call.service == service);
+        self.callers[number].waiting = later;
+        for call in now {
+            self.attempt(number, call, false)?;
+        }
+        Ok(())
+    }
+
+    fn instance_of(&self, picked: &Picked) -> usize {
+        let id = picked.instance();
+        id.trim_start_matches('i').parse().expect("i and a number")
+    }
+}

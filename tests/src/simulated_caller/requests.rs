@@ -1,0 +1,107 @@
+//! The calls of a simulated caller.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::Rng;
+use trimtab_client_core::balance::endpoint::Endpoint;
+use trimtab_client_core::balance::pick_endpoint::{GroupChoice, PickContext, pick};
+use trimtab_client_core::load_report::InFlightRequest;
+pub use trimtab_client_core::outcome::Outcome;
+use trimtab_client_core::sticky::{Affinity, Bucket, StickyKey};
+
+use super::Caller;
+use super::connection::SimulatedConnection;
+
+/// The earlier attempts of a call.
+#[derive(Debug, Default)]
+pub struct Attempts {
+    choice: Option<GroupChoice>,
+    tried: Vec<Arc<Endpoint<SimulatedConnection>>>,
+    affinity: Affinity,
+}
+
+/// An endpoint that was picked for a call.
+#[derive(Debug)]
+pub struct Picked {
+    endpoint: Arc<Endpoint<SimulatedConnection>>,
+    context: PickContext,
+    call: InFlightRequest,
+}
+
+impl Attempts {
+    /// Creates the attempts of a sticky call. The call has a key, or the bucket of an incoming
+    /// call.
+    pub fn sticky(key: Option<StickyKey>, bucket: Option<Bucket>) -> Self {
+        Self {
+            affinity: Affinity { bucket, key },
+            ..Self::default()
+        }
+    }
+}
+
+impl Caller {
+    /// Starts the next attempt of a call. Returns `None` if no endpoint is available.
+    pub fn pick(
+        &self,
+        service: &str,
+        attempts: &mut Attempts,
+        now: Duration,
+        rng: &mut impl Rng,
+    ) -> Option<Picked> {
+        let service = self.services.get(service)?;
+        let now = self.origin + now;
+        if attempts.choice.is_none() {
+            service
+                .picker
+                .count_if_unreachable(None, &attempts.affinity, || now);
+        }
+        let (choice, tried) = (&mut attempts.choice, &attempts.tried);
+        let picked = pick(&service.picker, choice, tried, &attempts.affinity, now, rng);
+        let (endpoint, context) = picked?;
+        Some(Picked {
+            call: endpoint.request_started(None, context.bucket, context.follows_weights, now),
+            endpoint: Arc::clone(endpoint),
+            context,
+        })
+    }
+
+    /// Ends an attempt. Returns whether to call [`Caller::tick`] now, because too many calls to the
+    /// endpoint failed.
+    pub fn end_request(
+        &self,
+        picked: Picked,
+        outcome: Outcome,
+        attempts: &mut Attempts,
+        now: Duration,
+    ) -> bool {
+        let endpoint = picked.endpoint;
+        let now = self.origin + now;
+        let is_suspicious = endpoint.request_ended(&picked.call, outcome, now);
+        if outcome != Outcome::Success {
+            attempts.choice = Some(GroupChoice::Retry {
+                group: Arc::clone(&endpoint.group),
+                failed_twice: !attempts.tried.is_empty(),
+            });
+            attempts.tried.push(endpoint);
+        }
+        is_suspicious
+    }
+}
+
+impl Picked {
+    /// The group of the instance.
+    pub fn group(&self) -> &str {
+        &self.endpoint.group
+    }
+
+    /// The id of the instance, unique within the service.
+    pub fn instance(&self) -> &str {
+        &self.endpoint.id
+    }
+
+    /// The revision of the view that selected the endpoint.
+    pub fn revision(&self) -> u64 {
+        self.context.revision
+    }
+}

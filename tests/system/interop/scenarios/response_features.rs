@@ -1,0 +1,223 @@
+//! Envoy and the client crate report the traits of responses alike, and change no response.
+
+use std::io::{BufRead as _, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+
+use axum::body::Body;
+use http::{Response, request};
+use http_body_util::BodyExt as _;
+use tokio::runtime::Runtime;
+use tokio::time::timeout;
+use trimtab_client::{Client, Registration};
+use trimtab_proto::v1::ResponseSamples;
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
+use trimtab_tests::feature_vectors::{self, Case};
+use trimtab_tests::process::{Process, command};
+
+use crate::callers::reported::Reported;
+use crate::callers::{Edge, plain};
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::scripted::Caller;
+use crate::stage::Stage;
+
+const SERVER: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../tests/system/interop/responses.js"
+);
+
+/// One caller. Its paths begin with its name, so its methods differ from those of the others.
+struct Side<'a> {
+    name: &'static str,
+    caller: Caller,
+    runtime: &'a Runtime,
+    reads_bodies: bool,
+}
+
+pub(crate) fn play(installs: &Installs, directory: &Path) {
+    let stage = Stage::single(directory);
+    let (runtime, endpoints) = (&stage.console.runtime, stage.registry.endpoints());
+    let _here = runtime.enter();
+    let client = Client::new(&endpoints).expect("a client");
+    let _instances = [("v1", "control"), ("v2", "canary")]
+        .map(|(group, release)| instance(&stage, installs, &client, group, release));
+    let ground = stage.ground(installs);
+    let edge = Edge::start(&ground, "edge");
+    let without_bodies = Edge::start_with(&ground, "no-bodies", &[SERVICE, "--no-bodies"]);
+    let careful = Client::builder()
+        .read_bodies(false)
+        .endpoints(&endpoints)
+        .build();
+    let sides = [
+        ("crate", Caller::new(&client, None), true),
+        ("envoy", Caller::new(&client, Some(&edge)), true),
+        (
+            "crate-no-bodies",
+            Caller::new(&careful.expect("a client"), None),
+            false,
+        ),
+        (
+            "envoy-no-bodies",
+            Caller::new(&client, Some(&without_bodies)),
+            false,
+        ),
+    ];
+    let sides = sides.map(|(name, caller, reads_bodies)| Side {
+        name,
+        caller,
+        runtime,
+        reads_bodies,
+    });
+    for side in &sides {
+        side.send(side.request("same"));
+    }
+    // It never ends, and does not roll back.
+    let plan = ["--steps=50%", "--bake=1h", "--report-only"];
+    stage
+        .registry
+        .print(&[&["rollout", "start", SERVICE, "v2"], &plan[..]].concat());
+
+    let (cases, reported) = (feature_vectors::cases(), Reported::new(&stage, SERVICE));
+    // These callers need only a case with a header, and one with fields.
+    let is_for = |side: &Side<'_>, case: &Case| {
+        side.reads_bodies || ["header", "empty-body"].contains(&&*case.name)
+    };
+    let mut open = Vec::from_iter(sides.iter().flat_map(|side| {
+        cases
+            .iter()
+            .filter(move |case| is_for(side, case))
+            .map(move |case| (side, case))
+    }));
+    // A caller takes about one sample a second, and needs five of the control.
+    while !open.is_empty() {
+        let before = open.len();
+        wait_until("a further case with a sample of the canary", || {
+            let samples = reported.group("v2").samples;
+            open.retain(|(side, case)| !side.has_right_sample(case, &samples));
+            open.iter()
+                .for_each(|(side, case)| side.assert_unchanged(case));
+            (open.len() < before).then_some(())
+        });
+    }
+    let control = reported.group("v1").samples;
+    let mut named = control.iter().filter(|sample| sample.method != "other");
+    assert_eq!(
+        named.find(|sample| !sample.missing_features.is_empty()),
+        None
+    );
+
+    let memory = edge.memory_bytes();
+    sides[..2].iter().for_each(Side::assert_streams_pass);
+    assert!(edge.memory_bytes() < memory + 100_000_000);
+    let mut socket = plain::get(
+        edge.address(),
+        SERVICE,
+        &["connection: upgrade\r\nupgrade: websocket"],
+    );
+    socket
+        .connection
+        .get_mut()
+        .write_all(b"ping\n")
+        .expect("sent");
+    let mut echo = String::new();
+    socket.connection.read_line(&mut echo).expect("a line");
+    assert_eq!((socket.status, &*echo), (101, "ping\n"));
+}
+
+fn instance(
+    stage: &Stage,
+    installs: &Installs,
+    client: &Client,
+    group: &str,
+    release: &str,
+) -> (Registration, Process) {
+    let address = unused_address().to_string();
+    let mut node = command(&installs.node);
+    node.args([SERVER, release, &address]);
+    let process = Process::start(release, node, stage.ground(installs).directory, |_| {});
+    wait_until("the server to listen", || TcpStream::connect(&address).ok());
+    let registration = client.register(SERVICE, group, address).start();
+    (
+        stage
+            .console
+            .runtime
+            .block_on(registration)
+            .expect("registered"),
+        process,
+    )
+}
+
+impl Side<'_> {
+    fn request(&self, name: &str) -> request::Builder {
+        self.caller.get(SERVICE, &format!("/{}/{name}", self.name))
+    }
+
+    fn send(&self, request: request::Builder) -> Response<Body> {
+        let response = timeout(WAIT_TIMEOUT, self.caller.clone().begin(request));
+        self.runtime
+            .block_on(response)
+            .expect("headers in time")
+            .expect("a response")
+    }
+
+    /// Whether the case has a sample of the canary yet. Panics if that is wrong.
+    fn has_right_sample(&self, case: &Case, samples: &[ResponseSamples]) -> bool {
+        let method = format!("GET /{}/{}", self.name, case.name);
+        let Some(sample) = samples.iter().find(|sample| sample.method == method) else {
+            return false;
+        };
+        assert_eq!(sample.is_compressed, case.name == "compressed", "{method}");
+        let mut lost = case.lost.clone();
+        lost.retain(|name| self.reads_bodies || name.starts_with("header"));
+        let expected = (&lost, case.has_fields && self.reads_bodies);
+        assert_eq!(
+            (&sample.missing_features, sample.has_fields),
+            expected,
+            "{method}"
+        );
+        true
+    }
+
+    fn assert_unchanged(&self, case: &Case) {
+        let (head, body) = self.send(self.request(&case.name)).into_parts();
+        let sent = if head.headers["demo-release"] == "canary" {
+            &case.canary
+        } else {
+            &case.control
+        };
+        let body = self.runtime.block_on(body.collect()).expect("a body");
+        assert_eq!(body.to_bytes(), sent.body(), "{}", case.name);
+        for (name, value) in &sent.headers {
+            let mut values = head.headers.get_all(name).iter();
+            assert!(values.any(|own| own == value), "{}: {name}", case.name);
+        }
+    }
+
+    fn assert_streams_pass(&self) {
+        // Envoy names a method from its second request on. Its first success is always a sample.
+        let sampled = |name| {
+            self.send(self.request(name).header("refuse", "yes"));
+            self.send(self.request(name)).into_body()
+        };
+        let next_bytes = |body: &mut Body| {
+            let frame = self.runtime.block_on(timeout(WAIT_TIMEOUT, body.frame()));
+            Some(
+                frame
+                    .expect("data in time")?
+                    .expect("a frame")
+                    .into_data()
+                    .expect("data")
+                    .len(),
+            )
+        };
+        drop(sampled("headers"));
+        for name in ["events", "stream"] {
+            assert!(next_bytes(&mut sampled(name)) > Some(0), "{name}");
+        }
+        let mut huge = sampled("gigabyte");
+        let parts = std::iter::from_fn(|| next_bytes(&mut huge));
+        assert_eq!(parts.sum::<usize>(), 1_000_000_000);
+    }
+}
