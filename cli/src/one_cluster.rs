@@ -45,7 +45,7 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     match conflict(&answers) {
         None => Ok(()),
         Some(conflict) => Err(CliError::new(ErrorReason::Rejected, conflict).hint(
-            "repeat the command with the --endpoints of one cluster. docs/guides/recovery.md says how to make one cluster of them",
+            "repeat the command with the --endpoints of one cluster. docs/guides/disaster-recovery.md says how to make one cluster of them",
         )),
     }
 }

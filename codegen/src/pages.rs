@@ -8,7 +8,7 @@ use crate::read;
 
 const ALARMS: &str = "# Alarms
 
-Generated from `alarm.proto`. [Monitor Trimtab](../guides/monitor.md#read-alarms) explains the severities.
+Generated from `alarm.proto`. [Monitor Trimtab](../guides/monitoring.md#read-alarms) explains the severities.
 The alarms of services come first, then those of the registry.
 ";
 

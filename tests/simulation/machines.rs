@@ -356,7 +356,7 @@ impl World {
     }
 
     /// A replica that lost synced entries. After a flipped bit this is allowed and counted:
-    /// docs/internals/promises.md names this limit under "What is not guaranteed".
+    /// docs/internals/guarantees.md names this limit under "What is not guaranteed".
     fn came_back_short(&mut self, replica: u64, found: Kept) -> Result<(), String> {
         if self.flipped == Some(replica) {
             self.counts.shortened += 1;

@@ -35,7 +35,7 @@ impl World {
     }
 
     /// Whether a stream's caller must have been counted: its replica serves it, or served it until
-    /// a moment ago. docs/internals/promises.md says which callers `--wait` can miss.
+    /// a moment ago. docs/internals/guarantees.md says which callers `--wait` can miss.
     fn counts(&self, stream: u64, tally: &Tally) -> bool {
         let at = &self.streams[stream as usize];
         let machine = &self.machines[at.replica as usize - 1];

@@ -22,7 +22,7 @@ use crate::error::{CliError, ErrorReason};
 
 pub(crate) const EXAMPLES: &str = "\
 A snapshot has the routes, groups, instances and histories of one revision. It can only be restored
-as a new cluster, not as a replica of the old one. docs/guides/recovery.md shows each step.
+as a new cluster, not as a replica of the old one. docs/guides/disaster-recovery.md shows each step.
 
 Examples:
   trimtab snapshot save registry.snap                        of the running registry

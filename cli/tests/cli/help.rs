@@ -17,7 +17,7 @@ const EXIT_CODES: &str = "# Exit codes
 
 The exit code tells a script what to do next. The tables are generated from `trimtab exit-codes`,
 with the error reasons in parentheses. For recovery steps, see
-[In an emergency](../guides/emergency.md).
+[In an emergency](../guides/incident-response.md).
 
 | code | meaning |
 |---|---|

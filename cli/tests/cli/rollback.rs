@@ -26,9 +26,9 @@ fn alarms(registry: &Registry) -> String {
     registry.json(&["status", "catalog"])["alarms"].to_string()
 }
 
-/// The script of docs/guides/ship.md for `catalog`.
+/// The script of docs/guides/rollouts.md for `catalog`.
 fn ship_script(endpoints: &str, new: &str, instances: &str) -> Command {
-    let page = include_str!("../../../docs/guides/ship.md");
+    let page = include_str!("../../../docs/guides/rollouts.md");
     let script = page.split("```sh\n").nth(1).unwrap();
     let script = script.split("```").next().unwrap();
     let programs = Path::new(TRIMTAB).parent().unwrap().display();

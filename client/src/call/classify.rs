@@ -1,6 +1,6 @@
 //! Decides from a response or an error how a call ended.
 //!
-//! docs/reference/reports.md has the table of all statuses.
+//! docs/reference/load-reports.md has the table of all statuses.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tonic::Code;

@@ -30,7 +30,7 @@ console:
   clusterName: ""
   # Such as "Logs=https://logs.example.com/?q={service}".
   links: []
-  # For the users of a login proxy (docs/guides/login.md), such as "deployer/cart=group:shop".
+  # For the users of a login proxy (docs/guides/single-sign-on.md), such as "deployer/cart=group:shop".
   roleMapping: []
 
 # For the Prometheus Operator.
@@ -83,7 +83,7 @@ sync:
   tolerations: []
   priorityClassName: ""
 
-# Each link imports services from the registry of another region: see docs/guides/regions.md. An example is
+# Each link imports services from the registry of another region: see docs/guides/multi-region.md. An example is
 # { region: west, from: "registry.west.example.com:7070" }. Its Pods have the resources and the placement of the sync.
 # Without cert-manager, the Secret RELEASE-link-REGION must have a certificate with the role source/link.REGION.
 links: []

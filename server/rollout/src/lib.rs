@@ -7,7 +7,7 @@
 //! the table of moves in `moves.rs`. The registry applies the move. Signals return typed
 //! [`finding`]s and the table a typed [`reason`], which `wording.rs` turns into messages.
 //!
-//! docs/concepts/rollouts.md describes the rules for users, and docs/internals/judge.md the
+//! docs/concepts/canary-analysis.md describes the rules for users, and docs/internals/statistics.md the
 //! statistics.
 
 mod analysis;

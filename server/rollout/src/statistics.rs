@@ -1,4 +1,4 @@
-//! The statistical tests that tell a worse release from chance. docs/internals/judge.md explains
+//! The statistical tests that tell a worse release from chance. docs/internals/statistics.md explains
 //! why each one was chosen.
 
 mod control_rate;

@@ -79,7 +79,7 @@ pub enum FatalError {
     )]
     Forgotten { term: u64, index: u64 },
     #[error(
-        "replica {id} has stopped: its committed entries, up to {commit}, contradict the log of the leader, replica {leader}. It may have the only copy of changes that the others lost. Keep it stopped, and first save its data: `trimtab snapshot save diverged.snap --data-dir DIR`. docs/guides/recovery.md says how to get the changes back. Then {REPLACE_REPLICA}"
+        "replica {id} has stopped: its committed entries, up to {commit}, contradict the log of the leader, replica {leader}. It may have the only copy of changes that the others lost. Keep it stopped, and first save its data: `trimtab snapshot save diverged.snap --data-dir DIR`. docs/guides/disaster-recovery.md says how to get the changes back. Then {REPLACE_REPLICA}"
     )]
     Diverged { id: u64, commit: u64, leader: u64 },
     #[error("{0}")]

@@ -3,7 +3,7 @@
 //! `dig`. The client crate of Trimtab runs beside them.
 //!
 //! `tests/system/interop/install` installs the clients. Scenarios add rows to the table in
-//! docs/reference/client-tests.md.
+//! docs/reference/client-support.md.
 //! `TRIMTAB_BLESS=1` writes it.
 //!
 //! `cargo full --test interop [NAME]` runs the scenarios whose names contain NAME.

@@ -1,4 +1,4 @@
-//! Compares the conformance table with its copy in docs/reference/client-tests.md. With
+//! Compares the conformance table with its copy in docs/reference/client-support.md. With
 //! `TRIMTAB_BLESS=1`, it writes the copy.
 
 use std::fs;
@@ -8,7 +8,7 @@ use crate::table::Row;
 
 const PAGE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../docs/reference/client-tests.md"
+    "/../docs/reference/client-support.md"
 );
 
 /// Returns a message for each row that failed, or that differs from the page. `is_whole`: all
@@ -19,11 +19,11 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
     if !problems.is_empty() {
         return problems;
     }
-    let page = fs::read_to_string(PAGE).expect("docs/reference/client-tests.md");
+    let page = fs::read_to_string(PAGE).expect("docs/reference/client-support.md");
     let head = head();
     let (before, rest) = page
         .split_once(&head)
-        .expect("the table in docs/reference/client-tests.md");
+        .expect("the table in docs/reference/client-support.md");
     let (table, after) = rest.split_once("\n\n").expect("a line after the table");
     let printed: Vec<Row> = table.lines().filter_map(Row::parse).collect();
 
@@ -42,7 +42,7 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
         let agrees = find(&printed, row).is_some_and(|old| old.marks() == row.marks());
         if !agrees {
             problems.push(format!(
-                "not in docs/reference/client-tests.md (set TRIMTAB_BLESS=1): {row}"
+                "not in docs/reference/client-support.md (set TRIMTAB_BLESS=1): {row}"
             ));
         }
     }
@@ -51,7 +51,7 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
         .filter(|old| is_whole && find(rows, old).is_none());
     problems.extend(
         stale.map(|old| {
-            format!("only in docs/reference/client-tests.md (set TRIMTAB_BLESS=1): {old}")
+            format!("only in docs/reference/client-support.md (set TRIMTAB_BLESS=1): {old}")
         }),
     );
     problems

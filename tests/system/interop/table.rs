@@ -1,4 +1,4 @@
-//! The conformance table of docs/reference/client-tests.md. It has a row for each check, and a
+//! The conformance table of docs/reference/client-support.md. It has a row for each check, and a
 //! column for each kind of caller. All scenarios add their rows to the same table.
 
 use std::collections::HashMap;

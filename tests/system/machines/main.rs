@@ -1,6 +1,6 @@
 //! Tests with real processes in network namespaces, while networks, processes and disks fail.
 //!
-//! docs/internals/machines.md describes the scenarios and the checks. The replicas run
+//! docs/internals/fault-injection.md describes the scenarios and the checks. The replicas run
 //! `trimtab serve`. All other processes of a scenario run this test program: see `parts`.
 //!
 //! `cargo full --test machines [NAME]` runs the scenarios whose name contains NAME.

@@ -1,4 +1,4 @@
-// Logs users in by the files of docs/guides/login.md, with nginx, oauth2-proxy and an OpenID provider.
+// Logs users in by the files of docs/guides/single-sign-on.md, with nginx, oauth2-proxy and an OpenID provider.
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
@@ -10,7 +10,7 @@ import { request, tlsOptions } from './http.js';
 import { ROOT, requirePackage } from './packages.js';
 import { Registry, until, unusedAddresses } from './processes.js';
 
-const PAGE = readFileSync(join(ROOT, 'docs/guides/login.md'), 'utf8');
+const PAGE = readFileSync(join(ROOT, 'docs/guides/single-sign-on.md'), 'utf8');
 const GROUPS = { ann: ['engineers', 'shop'], bob: ['payments'], eve: [] };
 const FORGED = { 'trimtab-user': 'root', 'trimtab-groups': 'sre' };
 const SECRET = 's'.repeat(32);

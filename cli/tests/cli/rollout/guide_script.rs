@@ -1,4 +1,4 @@
-//! Runs the script of `docs/guides/script.md`, with real servers and a real caller.
+//! Runs the script of `docs/guides/deploy-scripts.md`, with real servers and a real caller.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use trimtab_tests::registry::Registry;
 use super::{ROLLED_BACK, Releases, assert_says, only, words};
 use crate::process::{TRIMTAB, start_registry};
 
-const GUIDE: &str = include_str!("../../../../docs/guides/script.md");
+const GUIDE: &str = include_str!("../../../../docs/guides/deploy-scripts.md");
 
 /// A bake of this length has intervals of one second, and needs a baseline of 36 seconds.
 const BAKE_TIME: &str = "12s";

@@ -23,7 +23,7 @@ use self::outcome::{Outcome, run_plan};
 use self::service::{Effect, Fault, Place, Service};
 use crate::registry::bake_for;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/judge.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/statistics.md");
 const HEAD: &str =
     "| calls/s, about | 0.1 | 1 | 10 | 100 | 1,000 | all |\n|---|--:|--:|--:|--:|--:|--:|\n";
 const COLUMNS: [Range<f64>; 6] = [

@@ -9,7 +9,7 @@ use trimtab_registry::rollout::State;
 use crate::noisy_service::{Case, IDENTICAL, run};
 use crate::run::End;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/judge.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/statistics.md");
 const HEAD: &str = "| new release | 10 calls/s | 100 calls/s | 3,000 calls/s | harmed calls |\n\
                     |---|---|---|---|---|\n";
 const RATES: [f64; 3] = [10.0, 100.0, 3_000.0];

@@ -1,4 +1,4 @@
-//! The events of the webhook, with their JSON (pure). docs/guides/webhook.md describes them.
+//! The events of the webhook, with their JSON (pure). docs/guides/webhooks.md describes them.
 
 use serde_json::json;
 use trimtab_proto::checksum;

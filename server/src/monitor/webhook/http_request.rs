@@ -53,7 +53,7 @@ pub enum BodyFormat {
     Text,
 }
 
-/// What the receiver gets. docs/guides/webhook.md describes the fields.
+/// What the receiver gets. docs/guides/webhooks.md describes the fields.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(crate) id: String,

@@ -32,7 +32,7 @@ pub enum BackupError {
     },
     #[error("the state in {path} cannot be used: {reason}", path = .path.display())]
     State { path: PathBuf, reason: String },
-    #[error("{path} is damaged ({reason}), and no state can be read without it. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save the data directory of another replica, or restore a backup: see docs/guides/recovery.md", path = .path.display())]
+    #[error("{path} is damaged ({reason}), and no state can be read without it. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save the data directory of another replica, or restore a backup: see docs/guides/disaster-recovery.md", path = .path.display())]
     NothingReadable { path: PathBuf, reason: String },
     #[error("{directory} has no state yet: its replica was never part of a cluster", directory = .directory.display())]
     NothingFounded { directory: PathBuf },

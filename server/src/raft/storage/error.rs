@@ -33,7 +33,7 @@ pub enum StorageError {
     InUse { path: PathBuf },
     #[error("there is no log in {path}: name the data directory of a replica", path = .path.display())]
     Missing { path: PathBuf },
-    #[error("{path} has {found}, but no log (*.wal). If `trimtab snapshot restore` was interrupted, remove the directory and repeat the command. If a replica ran there, put the files back. If they are lost and other replicas run, remove the directory: the next start says how to join again. If no other replica runs, see docs/guides/recovery.md", path = .path.display())]
+    #[error("{path} has {found}, but no log (*.wal). If `trimtab snapshot restore` was interrupted, remove the directory and repeat the command. If a replica ran there, put the files back. If they are lost and other replicas run, remove the directory: the next start says how to join again. If no other replica runs, see docs/guides/disaster-recovery.md", path = .path.display())]
     NoLog { path: PathBuf, found: String },
     #[error("{path} has format {found}, this version reads and writes format {expected}; run the version that wrote it", path = .path.display())]
     Format {
@@ -57,7 +57,7 @@ pub enum StorageError {
     },
     #[error("{path} lost {name} while this replica ran: it was deleted or moved. Put the files back. If they are lost, save the registry before you stop this replica: `trimtab snapshot save FILE --allow-stale`", path = .path.display())]
     Deleted { path: PathBuf, name: String },
-    #[error("{path} is damaged ({reason}). Stop this replica and keep the directory. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save what can be read, with `trimtab snapshot save FILE --data-dir DIR --allow-stale`, and restore that file as docs/guides/recovery.md says. If nothing can be read, restore a backup", path = .path.display())]
+    #[error("{path} is damaged ({reason}). Stop this replica and keep the directory. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save what can be read, with `trimtab snapshot save FILE --data-dir DIR --allow-stale`, and restore that file as docs/guides/disaster-recovery.md says. If nothing can be read, restore a backup", path = .path.display())]
     Damaged { path: PathBuf, reason: String },
     #[error("refused to write to {path}: {reason}", path = .path.display())]
     Inconsistent { path: PathBuf, reason: String },

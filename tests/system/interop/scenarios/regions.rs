@@ -1,4 +1,4 @@
-//! A failover to another region in an outage, as docs/guides/regions.md describes it.
+//! A failover to another region in an outage, as docs/guides/multi-region.md describes it.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Runs the code blocks of the tutorials in docs/start, and of docs/guides/chain.md.
+//! Runs the code blocks of the tutorials in docs/start, and of docs/guides/sticky-routing.md.
 //!
 //! | first line of a block | use |
 //! |---|---|
@@ -35,7 +35,7 @@ pub(crate) fn first_release(installs: &Installs, directory: &Path) {
 }
 
 pub(crate) fn chain(installs: &Installs, directory: &Path) {
-    follow_in_each_language("guides/chain.md", installs, directory);
+    follow_in_each_language("guides/sticky-routing.md", installs, directory);
 }
 
 pub(crate) fn go(installs: &Installs, directory: &Path) {

@@ -1,4 +1,4 @@
-//! Chooses the weights after the rollback of a release. docs/guides/emergency.md states this rule.
+//! Chooses the weights after the rollback of a release. docs/guides/incident-response.md states this rule.
 //!
 //! 1. The weights from before the release return, unless other groups were changed since.
 //! 2. Otherwise, the groups that had calls last share them in their proportions.
