@@ -63,3 +63,17 @@ pub fn wait_at_most<T>(time: Duration, mut ask: impl FnMut() -> Option<T>) -> Op
         std::thread::sleep(POLL_INTERVAL);
     }
 }
+
+/// Awaits `future` without letting Tokio's paused clock skip ahead while it waits for I/O.
+///
+/// # Panics
+/// After [`WAIT_TIMEOUT`] of real time, with `what`.
+pub async fn without_auto_advance<T>(what: &str, future: impl Future<Output = T>) -> T {
+    // Tokio doesn't advance the clock while a blocking task is running.
+    let (_running, finished) = std::sync::mpsc::channel::<()>();
+    let watchdog = tokio::task::spawn_blocking(move || finished.recv_timeout(WAIT_TIMEOUT));
+    tokio::select! {
+        output = future => output,
+        _ = watchdog => panic!("waited {WAIT_TIMEOUT:?} for {what}"),
+    }
+}

@@ -340,6 +340,60 @@ mod tests {
         assert!(incoming.pause.unwrap().deadline() >= started + ERROR_PAUSE * 3);
     }
 
+    /// Other systems cap the accept queue below the size of this flood.
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn flood_of_silent_sockets_does_not_lock_out_a_caller() {
+        use trimtab_tests::eventually::{WAIT_TIMEOUT, without_auto_advance};
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("catalog");
+        let (ca, hosts) = (Authority::new().unwrap(), ["localhost".to_owned()]);
+        let (role, lifetime) = (Role::Reader(None), Duration::from_secs(3_600));
+        let issued = ca.issue(&role, &hosts, SystemTime::now(), lifetime);
+        issued.unwrap().write(&path).unwrap();
+        let credentials = Credentials::load(&path, GRACE_MAX).unwrap();
+        let tls = ServerTls {
+            credentials: credentials.clone(),
+            allow_plain_text: Arc::default(),
+            allow: None,
+        };
+
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = socket.local_addr().unwrap();
+        let mut incoming = Incoming::new(socket.listen(1_024).unwrap(), Some(tls));
+
+        // The flood fills every handshake slot twice.
+        let _silent: Vec<_> = (0..2 * HANDSHAKES_MAX.min(*FILES / 8))
+            .map(|_| std::net::TcpStream::connect_timeout(&address, WAIT_TIMEOUT).unwrap())
+            .collect();
+
+        // There's only time for one round of ordinary evictions. Small steps keep the clock from
+        // running ahead of the sockets.
+        tokio::time::pause();
+        let (started, step) = (Instant::now(), Duration::from_millis(10));
+        while started.elapsed() < EVICT_AFTER * 3 / 2 {
+            timeout(step, incoming.next()).await.unwrap_err();
+        }
+
+        let connected = async {
+            let stream = TcpStream::connect(address).await.unwrap();
+            connect(stream, "localhost", &credentials, Expected::HostName)
+                .await
+                .unwrap()
+        };
+        let accepted = async {
+            let mut connection = incoming.next().await.unwrap().unwrap();
+            connection.write_all(b"x").await.unwrap();
+            connection.flush().await.unwrap();
+            connection
+        };
+        let both = async { tokio::join!(accepted, connected) };
+        let (accepted, _caller) = without_auto_advance("the handshake", both).await;
+        assert!(accepted.caller().identity.is_some());
+    }
+
     #[tokio::test]
     async fn open_connection_ends_when_the_ca_of_the_caller_is_removed() {
         let directory = tempfile::tempdir().unwrap();

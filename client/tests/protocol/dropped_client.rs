@@ -1,10 +1,11 @@
 //! A dropped client leaves no tasks and no connections, and renews no leases.
 
+use futures_util::FutureExt;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
-use trimtab_client::Client;
+use trimtab_client::{Client, Error};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
@@ -102,4 +103,24 @@ async fn dropped_client_closes_its_connections() {
     assert!(ended.is_ok(), "the connection is still open");
     let gone = registry.until("no watch", |clients| clients.callers.is_empty());
     gone.await.unwrap();
+}
+
+#[test]
+fn waiting_request_fails_when_the_client_runtime_shuts_down() {
+    let client_runtime = Runtime::new().unwrap();
+    let picker = client_runtime.block_on(async {
+        let client = Client::new(&unused_address().to_string()).unwrap();
+        let catalog = client.service("catalog").wait_for_ready(true);
+        catalog.connect_picker_lazy().unwrap()
+    });
+
+    Runtime::new().unwrap().block_on(async {
+        let mut waiting = Box::pin(picker.pick());
+        assert!(waiting.as_mut().now_or_never().is_none());
+
+        client_runtime.shutdown_background();
+        let result = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
+        let error = result.expect("the request stops waiting").unwrap_err();
+        assert!(matches!(error, Error::RuntimeShutDown), "{error}");
+    });
 }

@@ -203,3 +203,25 @@ fn group_without_endpoints_is_forgotten_after_its_last_report() {
     assert_eq!(loads.report(now, true).len(), 1);
     assert!(loads.report(now, true).is_empty());
 }
+
+#[test]
+fn error_on_an_accepted_stream_counts_even_if_its_request_body_is_idle() {
+    for error in [Outcome::Failure, Outcome::Overloaded] {
+        let caller = Caller::new();
+        let group = caller.loads.group(&"v2".into());
+        let mut call = caller.start("v2");
+        let upload = Arc::new(Upload::default());
+        group.track_upload(&mut call, Arc::clone(&upload));
+        upload.stall(caller.now);
+        let later = caller.now + ms(3_000);
+
+        // Without response headers, the server may have given up waiting for the body.
+        assert_eq!(call.attribute(error, later), Outcome::UploadFailed);
+
+        group.response_started("v2", &mut call, caller.now + ms(5));
+        assert_eq!(call.attribute(error, later), error);
+
+        upload.fail();
+        assert_eq!(call.attribute(error, later), Outcome::UploadFailed);
+    }
+}

@@ -233,3 +233,6 @@ impl Subchannel {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
