@@ -17,8 +17,9 @@ use trimtab_admin::watch::WatchEvent;
 use trimtab_client::Error;
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{IdentifyRequest, RaftRequest};
+use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
-use trimtab_proto::v1::{Instance, RegisterRequest};
+use trimtab_proto::v1::{Instance, RegisterRequest, RemoveReplicaRequest};
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
@@ -501,4 +502,29 @@ async fn moved_replica_announces_its_address() {
             .iter()
             .any(|replica| replica.address == now.to_string())
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_removal_is_rejected_after_a_newer_membership_change() {
+    let mut cluster = Cluster::start(1).await;
+    let started = cluster.register(1, "catalog", "v1", "a").await.revision;
+    let delayed = RemoveReplicaRequest {
+        id: 2,
+        started_at_revision: Some(started),
+        ..RemoveReplicaRequest::default()
+    };
+    cluster.reserve(2);
+    cluster.join(2).await;
+
+    let mut client = ClusterClient::new(cluster.channel(1));
+    let result = client.remove_replica(delayed.clone()).await;
+    let status = result.expect_err("the removal is older than the member");
+    assert!(status.message().contains("overtaken"), "{status}");
+
+    let removed = cluster.operator_of(1).remove_replica(2, false).await;
+    assert!(removed.expect("a new request succeeds").changed);
+
+    // Retries stay idempotent once the member is gone.
+    let retried = client.remove_replica(delayed).await;
+    assert!(!retried.expect("nothing to undo").into_inner().changed);
 }

@@ -219,15 +219,7 @@ impl ServiceMetrics {
 
 impl Collector for ServiceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut services: Vec<&DescribeResponse> = self.status.services.iter().collect();
-        services.retain(|service| {
-            service.gone_for() < Some(HIDDEN_AFTER) || !service.alarms.is_empty()
-        });
-        let omitted = services.len().saturating_sub(SERVICES_MAX);
-
-        // The most important services come first, because those beyond the limit get no metrics.
-        services.sort_by_key(|service| Reverse(Importance::new(service)));
-        services.truncate(SERVICES_MAX);
+        let (services, omitted) = select_services(&self.status.services);
 
         let help = "Services that have no metrics, because there are too many";
         gauges(
@@ -383,6 +375,20 @@ fn encode_alarms_and_rollouts(
     gauges(encoder, "rollout_evidence_ratio", help, evidence)
 }
 
+/// Returns the services that get metrics, and how many others exceed [`SERVICES_MAX`].
+fn select_services(all: &[DescribeResponse]) -> (Vec<&DescribeResponse>, usize) {
+    let mut services: Vec<_> = all
+        .iter()
+        .filter(|service| service.gone_for() < Some(HIDDEN_AFTER) || !service.alarms.is_empty())
+        .collect();
+    let omitted = services.len().saturating_sub(SERVICES_MAX);
+
+    // The most important services come first, because those beyond the limit get no metrics.
+    services.sort_by_key(|service| Reverse(Importance::new(service)));
+    services.truncate(SERVICES_MAX);
+    (services, omitted)
+}
+
 /// Each visible group of `services`, with the service that it belongs to.
 fn groups<'a>(
     services: &[&'a DescribeResponse],
@@ -454,4 +460,34 @@ fn counters(
         series.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use trimtab_proto::v1::Alarm;
+
+    use super::*;
+
+    #[test]
+    fn long_gone_services_have_no_metrics_unless_they_have_alarms() {
+        let service = |name: &str, gone_for: Option<Duration>| DescribeResponse {
+            service: name.to_owned(),
+            gone_for: gone_for.map(crate::convert::duration),
+            ..DescribeResponse::default()
+        };
+        let mut alarming = service("alarming", Some(HIDDEN_AFTER));
+        alarming.alarms.push(Alarm::default());
+
+        let mut all = vec![service("gone", Some(HIDDEN_AFTER)); SERVICES_MAX];
+        all.push(service("running", None));
+        all.push(service("recent", Some(HIDDEN_AFTER / 2)));
+        all.push(alarming);
+
+        let (selected, omitted) = select_services(&all);
+        let names: Vec<&str> = selected.iter().map(|one| one.service.as_str()).collect();
+        assert_eq!(names, ["alarming", "running", "recent"]);
+        assert_eq!(omitted, 0, "hidden services don't count toward the limit");
+    }
 }
