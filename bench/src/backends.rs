@@ -83,7 +83,7 @@ pub(crate) trait Client: Send + Sync {
     ) -> Result<Lease>;
 
     /// Registers instances in one request.
-    async fn register_many(
+    async fn register_batch(
         &self,
         connection: usize,
         instances: &[Instance],
@@ -94,7 +94,7 @@ pub(crate) trait Client: Send + Sync {
         Err(Error::Unsupported)
     }
 
-    async fn lookup(&self, connection: usize, service: &str) -> Result<Found>;
+    async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse>;
 
     /// Opens a stream that extends these leases.
     async fn open_keepalives(
@@ -125,7 +125,7 @@ pub(crate) trait Client: Send + Sync {
 #[async_trait]
 pub(crate) trait KeepaliveStream: Send {
     /// Extends each lease once, and waits for all responses.
-    async fn extend_all(&mut self) -> Result<()>;
+    async fn renew_all(&mut self) -> Result<()>;
 }
 
 /// A caller that watches a service. It acknowledges changes if the backend supports acks.
@@ -142,15 +142,15 @@ pub(crate) struct Lease {
     pub(crate) id: u64,
 }
 
-/// The response to a lookup. Only [`Found::count`] decodes it, to save CPU time in the load
+/// The response to a lookup. Only [`LookupResponse::count`] decodes it, to save CPU time in the load
 /// generator.
 #[derive(Clone, Debug)]
-pub(crate) enum Found {
+pub(crate) enum LookupResponse {
     EncodedView(Bytes),
     Instances(usize),
 }
 
-impl Found {
+impl LookupResponse {
     pub(crate) fn count(self) -> Result<usize> {
         match self {
             Self::Instances(count) => Ok(count),

@@ -162,11 +162,11 @@ const BOUNDS: &[Bound] = &[
         Below(Fixed(1.5)),
     ),
     bound(
-        ["pick", pick::MANY, pick::PART_OF_REQUEST],
+        ["pick", pick::MANY, pick::REQUEST_FRACTION],
         Below(Fixed(1.0)),
     ),
     bound(
-        ["pick", pick::MANY, pick::RULES_PART_OF_REQUEST],
+        ["pick", pick::MANY, pick::RULES_REQUEST_FRACTION],
         Below(Fixed(2.0)),
     ),
     // The time of a pick must not depend on the number of endpoints. The tolerance is 50 %.
@@ -235,7 +235,7 @@ impl Verdicts {
 }
 
 /// Judges all bounds of these workloads, also those whose rows are missing in `results`.
-pub(crate) fn judge(results: &Results, workloads: &[&str]) -> Verdicts {
+pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
     let mut verdicts = Verdicts::default();
     for bound in BOUNDS {
         if !workloads.contains(&bound.workload) {
@@ -324,7 +324,7 @@ mod tests {
                 results.add([workload, backend], case, metric, rate);
             }
         }
-        let checked = judge(&results, &["register"]).check();
+        let checked = evaluate(&results, &["register"]).check();
         checked.err().map(|error| error.to_string())
     }
 
@@ -350,7 +350,7 @@ mod tests {
                 results.add(["memory", backend], MEMORY, memory::PER_INSTANCE, bytes);
                 results.add(["memory", backend], MEMORY, memory::RESTART, seconds);
             }
-            judge(&results, &["memory"]).check()
+            evaluate(&results, &["memory"]).check()
         };
         assert!(check(899.0).is_ok());
         assert!(check(901.0).is_err());
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn check_fails_if_nothing_was_judged() {
-        assert!(judge(&Results::default(), &[]).check().is_err());
+        assert!(evaluate(&Results::default(), &[]).check().is_err());
     }
 
     #[test]
@@ -382,7 +382,7 @@ mod tests {
             assert!(has_bound, "{}", workload.name);
         }
         let names: Vec<&str> = WORKLOADS.iter().map(|workload| workload.name).collect();
-        let verdicts = judge(&Results::default(), &names);
+        let verdicts = evaluate(&Results::default(), &names);
         assert_eq!(verdicts.failures.len(), BOUNDS.len());
     }
 }

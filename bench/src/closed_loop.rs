@@ -38,13 +38,13 @@ where
     R: Future<Output = Result<()>> + Send + 'static,
 {
     let cpu_before = cluster.cpu();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let next = Arc::new(AtomicUsize::new(0));
     let mut workers = JoinSet::new();
     for worker in 0..in_flight {
         let (request, next) = (request.clone(), next.clone());
         workers.spawn(async move {
-            while begun.elapsed() < time {
+            while started_at.elapsed() < time {
                 request(worker, next.fetch_add(1, Relaxed)).await?;
             }
             Ok::<_, Error>(())
@@ -54,7 +54,7 @@ where
         ended.map_err(Error::other("a worker"))??;
     }
     Ok(ClosedLoop {
-        elapsed: begun.elapsed(),
+        elapsed: started_at.elapsed(),
         requests: next.load(Relaxed),
         server_cpu: cluster.cpu().saturating_sub(cpu_before),
     })

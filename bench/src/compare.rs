@@ -145,7 +145,7 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
         bounds::Verdicts::default()
     } else {
         let names: Vec<&str> = workloads.iter().map(|workload| workload.name).collect();
-        bounds::judge(&report.results, &names)
+        bounds::evaluate(&report.results, &names)
     };
     let written = writeln!(io::stdout(), "{}\n{}", verdicts.table, report.markdown());
     written.map_err(Error::io("printing the results"))?;
@@ -189,7 +189,7 @@ async fn run_all(
         let directory = tempfile::tempdir_in(directory);
         let directory = directory.map_err(Error::io("creating a directory for data"))?;
         let limit = RUN_TIMEOUT + Duration::from_millis(report.profile.instances as u64);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let ran = timeout(
             limit,
             (workload.run)(Trial {
@@ -203,7 +203,7 @@ async fn run_all(
         let ran = ran.await;
         let ran = ran.unwrap_or_else(|_| Err(Error::Timeout("a run".to_owned(), limit)));
         let run = format!("{} with {}", workload.name, backend.name());
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started_at.elapsed().as_secs_f64();
         log(&format!(
             "{} of {}: {run}: {seconds:.1} s",
             number + 1,

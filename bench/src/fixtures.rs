@@ -30,10 +30,10 @@ pub(crate) struct Instance {
 impl Instance {
     /// Creates an instance of the service `PREFIX-N`. N is `number / PER_SERVICE`.
     pub(crate) fn new(prefix: &str, number: usize) -> Self {
-        Self::of_service(&service_name(prefix, number / PER_SERVICE), number)
+        Self::for_service(&service_name(prefix, number / PER_SERVICE), number)
     }
 
-    pub(crate) fn of_service(service: &str, number: usize) -> Self {
+    pub(crate) fn for_service(service: &str, number: usize) -> Self {
         // The first address is 127.1.0.0, because the servers listen on 127.0.0.1.
         let host = u32::try_from(number % 0xf0_0000).unwrap_or(0) + 0x7f01_0000;
         // Each workload has different ports. If two instances had the same address, Trimtab would

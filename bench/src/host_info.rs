@@ -15,7 +15,7 @@ const DISK_TIME: Duration = Duration::from_millis(300);
 /// The size of each append in the disk measurement, which is the size of a small log entry.
 const WRITE_BYTES: usize = 256;
 /// Maximum load average per core on a quiet machine. A higher value shows that other programs run.
-const QUIET_LOAD_PER_CORE: f64 = 0.25;
+const IDLE_LOAD_PER_CORE: f64 = 0.25;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct HostInfo {
@@ -61,7 +61,7 @@ impl fmt::Display for HostInfo {
             "{} cores of {}, {:.0} GiB, Linux {}, {:.0} synced appends/s",
             self.cores, self.processor, self.memory_gib, self.kernel, self.syncs_per_second
         )?;
-        if self.load_average <= QUIET_LOAD_PER_CORE * self.cores as f64 {
+        if self.load_average <= IDLE_LOAD_PER_CORE * self.cores as f64 {
             Ok(())
         } else {
             write!(
@@ -82,14 +82,14 @@ fn load() -> f64 {
 fn syncs(directory: &Path) -> std::io::Result<f64> {
     let path = directory.join("disk-test");
     let mut file = File::create(&path)?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut synced = 0.0;
-    while begun.elapsed() < DISK_TIME {
+    while started_at.elapsed() < DISK_TIME {
         file.write_all(&[0xa5; WRITE_BYTES])?;
         file.sync_data()?;
         synced += 1.0;
     }
-    let rate = synced / begun.elapsed().as_secs_f64();
+    let rate = synced / started_at.elapsed().as_secs_f64();
     fs::remove_file(path)?;
     Ok(rate)
 }

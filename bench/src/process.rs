@@ -13,7 +13,7 @@ use tokio::net::TcpSocket;
 use crate::error::{Error, Result};
 
 /// Maximum size of the log excerpt in the error message of a failed server.
-const LOG_SHOWN_BYTES: usize = 2_000;
+const LOG_TAIL_BYTES: usize = 2_000;
 
 /// A server process. It is killed on drop.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl Process {
             None => Ok(()),
             Some(status) => {
                 let log = fs::read(&self.log).unwrap_or_default();
-                let end = &log[log.len().saturating_sub(LOG_SHOWN_BYTES)..];
+                let end = &log[log.len().saturating_sub(LOG_TAIL_BYTES)..];
                 let end = String::from_utf8_lossy(end);
                 let message = format!("{} ended ({status}): {}", self.name, end.trim());
                 Err(Error::Other(message))

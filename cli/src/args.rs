@@ -11,7 +11,7 @@ use trimtab_admin::change::ChangeOptions;
 use trimtab_client::registry::{DEFAULT_ENDPOINT, Replicas};
 use trimtab_client::{Client, Error};
 use trimtab_tls::Credentials;
-use trimtab_tls::credentials::{GRACE_MAX, TLS_VARIABLE};
+use trimtab_tls::credentials::{GRACE_MAX, TLS_ENV_VAR};
 
 use crate::actor::default_actor;
 use crate::error::{CliError, ErrorReason};
@@ -45,7 +45,7 @@ pub(crate) struct GlobalArgs {
     #[arg(
         long,
         global = true,
-        env = TLS_VARIABLE,
+        env = TLS_ENV_VAR,
         hide_env_values = true,
         num_args = 0..=1,
         default_missing_value = NO_DIRECTORY,
@@ -100,7 +100,7 @@ impl GlobalArgs {
     }
 
     /// Whether `--tls` was given without a directory.
-    pub(crate) fn makes_certificates(&self) -> bool {
+    pub(crate) fn generates_certificates(&self) -> bool {
         self.tls.as_deref() == Some(NO_DIRECTORY)
     }
 
@@ -248,7 +248,7 @@ impl RecordArgs {
 }
 
 impl WaitingArgs {
-    pub(crate) fn waits(&self) -> bool {
+    pub(crate) fn should_wait(&self) -> bool {
         self.wait || !self.no_wait
     }
 }
@@ -277,8 +277,8 @@ impl ChangeArgs {
     }
 
     /// Whether to wait for acks.
-    pub(crate) fn waits(&self) -> bool {
-        !self.record.dry_run && self.waiting.waits()
+    pub(crate) fn should_wait(&self) -> bool {
+        !self.record.dry_run && self.waiting.should_wait()
     }
 
     /// Whether another change may have replaced this change before its answer arrived. A request
@@ -294,10 +294,10 @@ impl ChangeArgs {
         services: &[&str],
     ) -> Result<Vec<Option<u64>>, CliError> {
         let mut expected = vec![None; services.len()];
-        for given in &self.expect_revision {
-            let position = given.position_in(services)?;
+        for flag in &self.expect_revision {
+            let position = flag.position_in(services)?;
             if let Some(slot) = expected.get_mut(position) {
-                *slot = Some(given.revision);
+                *slot = Some(flag.revision);
             }
         }
         Ok(expected)
@@ -350,21 +350,21 @@ impl FromStr for ExpectedRevision {
 }
 
 /// Reads SERVICE GROUP, or SERVICE=GROUP for each of several services.
-pub(crate) fn service_groups(words: &[String]) -> Result<Vec<(&str, &str)>, CliError> {
-    if let [service, group] = words
+pub(crate) fn service_groups(operands: &[String]) -> Result<Vec<(&str, &str)>, CliError> {
+    if let [service, group] = operands
         && !service.contains('=')
         && !group.contains('=')
     {
         return Ok(vec![(service, group)]);
     }
 
-    words
+    operands
         .iter()
-        .map(|word| {
-            word.split_once('=').ok_or_else(|| {
+        .map(|operand| {
+            operand.split_once('=').ok_or_else(|| {
                 CliError::new(
                     ErrorReason::Usage,
-                    format!("{word:?} is not SERVICE=GROUP, for example catalog=v42"),
+                    format!("{operand:?} is not SERVICE=GROUP, for example catalog=v42"),
                 )
                 .hint("for one service, write SERVICE GROUP")
             })
@@ -388,13 +388,13 @@ mod tests {
     use clap::Parser;
 
     #[derive(Debug, Parser)]
-    struct Probe {
+    struct TestCli {
         #[command(flatten)]
         change: ChangeArgs,
     }
 
     fn change(flags: &[&str]) -> ChangeArgs {
-        Probe::parse_from(std::iter::once("probe").chain(flags.iter().copied())).change
+        TestCli::parse_from(std::iter::once("probe").chain(flags.iter().copied())).change
     }
 
     #[test]
@@ -405,11 +405,11 @@ mod tests {
 
     #[test]
     fn command_waits_unless_said_otherwise() {
-        assert!(change(&[]).waits());
-        assert!(change(&["--no-wait", "--wait"]).waits());
-        assert!(!change(&["--no-wait"]).waits());
-        assert!(!change(&["--wait", "--no-wait"]).waits());
-        assert!(!change(&["--wait", "--dry-run"]).waits());
+        assert!(change(&[]).should_wait());
+        assert!(change(&["--no-wait", "--wait"]).should_wait());
+        assert!(!change(&["--no-wait"]).should_wait());
+        assert!(!change(&["--wait", "--no-wait"]).should_wait());
+        assert!(!change(&["--wait", "--dry-run"]).should_wait());
     }
 
     #[test]
@@ -425,9 +425,12 @@ mod tests {
         assert!(named.expected_revision("catalog").is_err());
     }
 
-    fn read(words: &[&str]) -> Result<Vec<(String, String)>, CliError> {
-        let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        let pairs = service_groups(&words)?;
+    fn read(operands: &[&str]) -> Result<Vec<(String, String)>, CliError> {
+        let operands: Vec<String> = operands
+            .iter()
+            .map(|operand| (*operand).to_owned())
+            .collect();
+        let pairs = service_groups(&operands)?;
         Ok(pairs
             .into_iter()
             .map(|(service, group)| (service.to_owned(), group.to_owned()))

@@ -15,7 +15,7 @@ use trimtab_proto::v1::{
 use crate::args::ChangeArgs;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::table::{Cell, FAINT, GOOD, NOTICE, Table};
+use crate::output::table::{Cell, DIM, GOOD, NOTICE, Table};
 use crate::output::{route, rules};
 use crate::replaced;
 use crate::wait;
@@ -76,23 +76,23 @@ impl RouteOutcome for RollbackResponse {
 
 /// A change whose result was printed.
 #[derive(Debug)]
-pub(crate) struct Made<T> {
+pub(crate) struct SubmittedChange<T> {
     pub(crate) outcome: T,
-    pub(crate) sent: Instant,
+    pub(crate) sent_at: Instant,
     /// Whether the command waits until all callers use the change.
-    pub(crate) waits: bool,
+    pub(crate) should_wait: bool,
 }
 
 /// Sends a change and prints the result. The result is printed before the wait for callers, because
 /// the wait may fail or be interrupted.
-pub(crate) async fn make<T: Outcome>(
+pub(crate) async fn submit<T: Outcome>(
     context: &Context,
     args: &ChangeArgs,
     send: impl AsyncFnOnce(&ChangeOptions) -> Result<T, Error>,
     text: impl FnOnce(&T) -> String,
-) -> Result<Made<T>, CliError> {
+) -> Result<SubmittedChange<T>, CliError> {
     let options = args.options();
-    let sent = Instant::now();
+    let sent_at = Instant::now();
     let outcome = send(&options)
         .await
         .map_err(|cause| error(cause, &options))?;
@@ -104,26 +104,26 @@ pub(crate) async fn make<T: Outcome>(
         output.note(DRY_RUN);
     }
 
-    Ok(Made {
+    Ok(SubmittedChange {
         outcome,
-        sent,
-        waits: args.waits(),
+        sent_at,
+        should_wait: args.should_wait(),
     })
 }
 
-impl<T: Outcome> Made<T> {
+impl<T: Outcome> SubmittedChange<T> {
     /// Waits until the callers of `services` use the change, if the command has to wait. `check`
     /// fails if another change has replaced this change.
-    pub(crate) async fn follow(
+    pub(crate) async fn confirm(
         &self,
         context: &Context,
         args: &ChangeArgs,
         services: &[String],
         check: impl AsyncFn() -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        if self.waits {
+        if self.should_wait {
             let revision = self.outcome.revision();
-            wait::for_acks(context, services, revision, self.sent, check).await
+            wait::for_acks(context, services, revision, self.sent_at, check).await
         } else if args.may_be_replaced() {
             check().await
         } else {
@@ -139,8 +139,8 @@ pub(crate) async fn routes<T: RouteOutcome>(
     services: &[String],
     send: impl AsyncFnOnce(&ChangeOptions) -> Result<T, Error>,
 ) -> Result<(), CliError> {
-    let made = make(context, args, send, |outcome: &T| tables(outcome.changes())).await?;
-    let outcome = &made.outcome;
+    let submitted = submit(context, args, send, |outcome: &T| tables(outcome.changes())).await?;
+    let outcome = &submitted.outcome;
 
     if outcome.changes().is_empty() {
         // If there is a warning, it already says why nothing changed.
@@ -149,14 +149,14 @@ pub(crate) async fn routes<T: RouteOutcome>(
                 .output
                 .note("nothing to change: the route is like this already");
         }
-    } else if !made.waits && !outcome.is_dry_run() {
+    } else if !submitted.should_wait && !outcome.is_dry_run() {
         context
             .output
             .note(&format!("revision {}", outcome.revision()));
     }
 
     let check = async || replaced::check_routes(context, services, outcome.revision()).await;
-    made.follow(context, args, services, check).await
+    submitted.confirm(context, args, services, check).await
 }
 
 /// Like [`routes`], for new weights. `retry` allows weight for groups that were rolled back.
@@ -208,7 +208,7 @@ pub(crate) async fn edit(
                 Err(Error::Conflict(_)) if expected.is_none() && attempts < ATTEMPTS_MAX => {
                     attempts += 1;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     };
@@ -236,18 +236,18 @@ pub(crate) fn tables(changes: &[RouteChange]) -> String {
 }
 
 fn change_table(change: &RouteChange) -> String {
-    let nothing = Route::default();
-    let before = change.before.as_ref().unwrap_or(&nothing);
+    let empty = Route::default();
+    let before = change.before.as_ref().unwrap_or(&empty);
     let after = change.after();
     let differences = route::differences(&route::policy(before), &route::policy(after));
-    let has_other_rules = before.rules != after.rules;
+    let rules_changed = before.rules != after.rules;
 
     let mut text = String::new();
     // The weights are also shown if nothing differs, so that the text is never empty.
-    if before.weights != after.weights || (differences.is_empty() && !has_other_rules) {
+    if before.weights != after.weights || (differences.is_empty() && !rules_changed) {
         text.push_str(&weight_table(change, before));
     }
-    if has_other_rules {
+    if rules_changed {
         text.push_str(&rules::change_table(change, before));
     }
     if !differences.is_empty() {
@@ -284,7 +284,7 @@ fn weight_table(change: &RouteChange, before: &Route) -> String {
         let style = match new.cmp(&old) {
             Ordering::Greater => GOOD,
             Ordering::Less => NOTICE,
-            Ordering::Equal => FAINT,
+            Ordering::Equal => DIM,
         };
         table.row([
             change.service.clone().into(),

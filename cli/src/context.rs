@@ -12,7 +12,7 @@ use crate::output::{Format, Output};
 
 /// How long a request is retried after a long wait. A short outage of the registry must not end a
 /// command that has waited so long.
-const NEXT_CHANGE_RETRIED_FOR: Duration = Duration::from_secs(130);
+const NEXT_CHANGE_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// The warning about data from a replica without a leader.
 pub(crate) const STALE: &str = "the replica that answered has no leader: this may be old";
@@ -36,14 +36,14 @@ pub(crate) struct Context {
 impl Context {
     /// Creates a context. It opens no connection yet.
     pub(crate) fn new(global: &GlobalArgs, output: Output) -> Result<Self, CliError> {
-        let mut admin = AdminClient::new(global.replicas()?).with_change_deadline(WAIT_DEFAULT);
+        let mut admin = AdminClient::new(global.replicas()?).with_change_timeout(WAIT_DEFAULT);
         admin = if output.is_json() {
             admin.on_retry(|error: &Error| print_retry(Format::Json, error))
         } else {
             admin.on_retry(|error: &Error| print_retry(Format::Table, error))
         };
         if let Some(timeout) = global.timeout {
-            admin = admin.with_total_deadline(timeout);
+            admin = admin.with_total_timeout(timeout);
         }
 
         Ok(Self {
@@ -57,14 +57,14 @@ impl Context {
 
     /// Returns a context whose time limit begins now, for a change that the command has waited for.
     /// `--timeout` applies only if it is shorter than [`WAIT_DEFAULT`]. Otherwise the wait for
-    /// callers has its default, and requests are retried for [`NEXT_CHANGE_RETRIED_FOR`].
+    /// callers has its default, and requests are retried for [`NEXT_CHANGE_TIMEOUT`].
     pub(crate) fn for_next_change(&self) -> Self {
         let limit = self.timeout.filter(|limit| *limit < WAIT_DEFAULT);
         Self {
             admin: self
                 .admin
                 .clone()
-                .with_total_deadline(limit.unwrap_or(NEXT_CHANGE_RETRIED_FOR)),
+                .with_total_timeout(limit.unwrap_or(NEXT_CHANGE_TIMEOUT)),
             started: Instant::now(),
             timeout: limit,
             ..*self
@@ -72,7 +72,7 @@ impl Context {
     }
 
     /// Warns that the output may be old.
-    pub(crate) fn note_if_stale(&self, possibly_stale: bool) {
+    pub(crate) fn warn_if_stale(&self, possibly_stale: bool) {
         if possibly_stale {
             self.output.warn(STALE);
         }
@@ -84,13 +84,13 @@ impl Context {
     }
 
     /// The remaining time to wait until all callers use a change.
-    pub(crate) fn wait_left(&self) -> Duration {
-        self.wait_left_beyond(Duration::ZERO)
+    pub(crate) fn remaining_wait(&self) -> Duration {
+        self.remaining_wait_with_extra(Duration::ZERO)
     }
 
-    /// Like [`Context::wait_left`], for a change that may take `extra` longer than others. If
+    /// Like [`Context::remaining_wait`], for a change that may take `extra` longer than others. If
     /// `--timeout` was given, `extra` has no effect.
-    pub(crate) fn wait_left_beyond(&self, extra: Duration) -> Duration {
+    pub(crate) fn remaining_wait_with_extra(&self, extra: Duration) -> Duration {
         let total = self.timeout.unwrap_or(WAIT_DEFAULT.saturating_add(extra));
         total.saturating_sub(self.started.elapsed())
     }

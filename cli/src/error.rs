@@ -175,11 +175,11 @@ impl CliError {
 
     /// Translates a refusal into the terms of the command line. The registry names fields of the
     /// request, but the user knows only the flags that set them.
-    fn name_flags(&mut self, details: &ErrorDetails) {
-        let refused_field = details.field.as_deref();
+    fn map_fields_to_flags(&mut self, details: &ErrorDetails) {
+        let rejected_field = details.field.as_deref();
         if let Some((field, flag)) = FLAGS
             .iter()
-            .find(|(field, _)| refused_field == Some(*field))
+            .find(|(field, _)| rejected_field == Some(*field))
         {
             self.message = self.message.replacen(field, flag, 1);
         }
@@ -251,12 +251,12 @@ fn reason_for(error: &Error) -> ErrorReason {
     match error {
         Error::Invalid(_) => ErrorReason::InvalidArgument,
         Error::NotFound(_) => ErrorReason::NotFound,
-        Error::Refused(_) => ErrorReason::Rejected,
+        Error::Rejected(_) => ErrorReason::Rejected,
         Error::NotReady(_) => ErrorReason::NotReady,
         Error::Conflict(_) => ErrorReason::Conflict,
         Error::PermissionDenied(_) => ErrorReason::PermissionDenied,
         Error::Unauthenticated { .. } => ErrorReason::Unauthenticated,
-        Error::Unavailable { .. } | Error::Deadline { .. } => ErrorReason::Unavailable,
+        Error::Unavailable { .. } | Error::DeadlineExceeded { .. } => ErrorReason::Unavailable,
         Error::UnknownOutcome { .. } => ErrorReason::OutcomeUnknown,
         _ => ErrorReason::Failed,
     }
@@ -294,9 +294,10 @@ impl From<Error> for CliError {
             .hints
             .extend(connection_hint(&error).map(str::to_owned));
 
-        if let Error::Invalid(refusal) | Error::Refused(refusal) | Error::NotReady(refusal) = error
+        if let Error::Invalid(rejection) | Error::Rejected(rejection) | Error::NotReady(rejection) =
+            error
         {
-            failure.name_flags(&refusal.details);
+            failure.map_fields_to_flags(&rejection.details);
         }
         failure
     }

@@ -3,10 +3,10 @@
 use clap::Command;
 
 /// The commands that are used most. They are shown with their descriptions.
-const MAIN: &str = "demo run xds check status console rollout rollback teardown";
+const PRIMARY_COMMANDS: &str = "demo run xds check status console rollout rollback teardown";
 
 /// The other commands, by task. Only their names are shown.
-const OTHERS: &[(&str, &str)] = &[
+const COMMAND_GROUPS: &[(&str, &str)] = &[
     (
         "Move calls by hand:",
         "canary, bake, switch, shift, rules, policy, instance",
@@ -20,7 +20,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("For scripts:", "exit-codes, completions"),
 ];
 
-/// The width of the column with the titles of [`OTHERS`].
+/// The width of the column with the titles of [`COMMAND_GROUPS`].
 const TITLE_WIDTH: usize = 21;
 
 /// Sets the help template. The template leaves out the options, so that the text fits a screen. The
@@ -31,17 +31,17 @@ pub(crate) fn with_groups(command: Command) -> Command {
     let literal = styles.get_literal();
 
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
-    for verb in MAIN
+    for subcommand in PRIMARY_COMMANDS
         .split(' ')
         .filter_map(|name| command.find_subcommand(name))
     {
-        let name = verb.get_name();
-        let about = verb.get_about().unwrap_or_default();
+        let name = subcommand.get_name();
+        let about = subcommand.get_about().unwrap_or_default();
         template += &format!("  {literal}{name:<10}{literal:#}{about}\n");
     }
 
     template += "\n";
-    for (title, names) in OTHERS {
+    for (title, names) in COMMAND_GROUPS {
         template += &format!(
             "{heading}{title}{heading:#}{:1$}{names}\n",
             "",

@@ -13,7 +13,7 @@ use crate::output::{queue, to_stderr};
 
 /// The log filter for libraries. The DNS library (all names begin with `hickory`) and `h2` log each
 /// invalid request, so a client could fill the disk.
-const LIBRARIES: &str = "hickory=off,h2=error";
+const LIBRARY_DIRECTIVES: &str = "hickory=off,h2=error";
 
 /// The form of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -30,9 +30,13 @@ pub(crate) enum LogFormat {
 /// # Errors
 /// TRIMTAB_LOG is not valid, or the system allows no more threads.
 pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
-    let given = std::env::var("TRIMTAB_LOG").unwrap_or_default();
-    let directives = if given.is_empty() { default } else { &given };
-    let filter = format!("{LIBRARIES},{directives}")
+    let from_env = std::env::var("TRIMTAB_LOG").unwrap_or_default();
+    let directives = if from_env.is_empty() {
+        default
+    } else {
+        &from_env
+    };
+    let filter = format!("{LIBRARY_DIRECTIVES},{directives}")
         .parse::<Targets>()
         .map_err(|error| {
             CliError::new(
@@ -43,8 +47,8 @@ pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
 
     queue::start(format == LogFormat::Json)?;
 
-    let coloured = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(coloured);
+    let colored = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(colored);
     let lines = match format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
@@ -80,7 +84,7 @@ mod tests {
     fn invalid_dns_queries_are_not_logged() {
         let (error, warn) = (LevelFilter::ERROR, LevelFilter::WARN);
         let [error, warn] = [error, warn].map(|filter| filter.into_level().unwrap());
-        let filter: Targets = format!("{LIBRARIES},warn").parse().unwrap();
+        let filter: Targets = format!("{LIBRARY_DIRECTIVES},warn").parse().unwrap();
         assert!(filter.would_enable("trimtab_server::node", &warn));
         for library in ["hickory_server::server", "hickory_proto::rr", "hickory_net"] {
             assert!(!filter.would_enable(library, &error), "{library}");

@@ -8,11 +8,11 @@ mod context;
 mod error;
 mod help;
 mod logging;
-mod one_cluster;
 mod output;
+mod refresh;
 mod registration_args;
-mod repeat;
 mod replaced;
+mod same_cluster;
 mod signals;
 #[cfg(test)]
 mod testing;
@@ -164,7 +164,7 @@ enum Command {
 impl Command {
     /// Whether the command reads or changes the registry as an operator. A command that runs an
     /// instance skips the check, because the instance must start even with mixed endpoints.
-    fn needs_one_cluster(&self) -> bool {
+    fn needs_same_cluster_check(&self) -> bool {
         match self {
             Self::Serve(_)
             | Self::Cert(_)
@@ -185,8 +185,8 @@ impl Command {
 
 fn main() -> process::ExitCode {
     #[cfg(target_os = "linux")]
-    if run_command::parent_death_signal::is_asked_for() {
-        return run_command::parent_death_signal::become_program();
+    if run_command::parent_death_signal::is_requested() {
+        return run_command::parent_death_signal::exec_child();
     }
 
     let matches = help::with_groups(Cli::command()).get_matches();
@@ -195,13 +195,13 @@ fn main() -> process::ExitCode {
     let output = Output::new(cli.global.output);
 
     let runtime = Builder::new_multi_thread().enable_all().build();
-    let code = conclude(output, runtime, dispatch(&cli, output));
+    let code = run_to_completion(output, runtime, dispatch(&cli, output));
     queue::flush();
     code
 }
 
 /// Runs a command, and prints its error.
-fn conclude(
+fn run_to_completion(
     output: Output,
     runtime: io::Result<Runtime>,
     work: impl Future<Output = Result<impl Termination, CliError>>,
@@ -226,8 +226,8 @@ fn conclude(
 /// Runs the command. The exit code is 0, or the exit code of the program that `trimtab run`
 /// started.
 async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliError> {
-    if cli.command.needs_one_cluster() {
-        one_cluster::check(&cli.global).await?;
+    if cli.command.needs_same_cluster_check() {
+        same_cluster::check(&cli.global).await?;
     }
 
     // The context is created on demand, so a command that sends no request to the registry also

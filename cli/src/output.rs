@@ -17,8 +17,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::error::{CliError, ErrorReason};
-use crate::output::live::Live;
-use crate::output::table::{BAD, FAINT, NOTICE};
+use crate::output::live::LiveRegion;
+use crate::output::table::{BAD, DIM, NOTICE};
 
 /// The form of results and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -45,7 +45,7 @@ pub(crate) enum Color {
 pub(crate) struct Output {
     format: Format,
     /// Whether stderr is a terminal.
-    attended: bool,
+    interactive: bool,
 }
 
 impl Color {
@@ -64,7 +64,7 @@ impl Output {
     pub(crate) fn new(format: Format) -> Self {
         Self {
             format,
-            attended: io::stderr().is_terminal(),
+            interactive: io::stderr().is_terminal(),
         }
     }
 
@@ -73,8 +73,8 @@ impl Output {
     }
 
     /// Whether stderr is a terminal.
-    pub(crate) fn is_attended(self) -> bool {
-        self.attended
+    pub(crate) fn is_interactive(self) -> bool {
+        self.interactive
     }
 
     /// Prints a single result: `value` as JSON, or the text that `table` returns.
@@ -112,7 +112,7 @@ impl Output {
 
     /// Prints text to stdout in place of the text that `live` drew last. Without a terminal, the
     /// earlier text cannot be erased, so the new text follows it.
-    pub(crate) fn redraw(self, live: &mut Live, text: &str) -> Result<(), CliError> {
+    pub(crate) fn redraw(self, live: &mut LiveRegion, text: &str) -> Result<(), CliError> {
         let size = terminal_size::terminal_size_of(io::stdout());
         let Some((_, terminal_size::Height(height))) = size else {
             return to_stdout(text);
@@ -133,12 +133,12 @@ impl Output {
         if self.is_json() {
             return;
         }
-        to_stderr(&format!("{FAINT}{text}{FAINT:#}\n"));
+        to_stderr(&format!("{DIM}{text}{DIM:#}\n"));
     }
 
     /// Prints how a wait for the result ended. This goes to stderr, because the result must be the
     /// only document on stdout.
-    pub(crate) fn ended<T: Serialize>(self, name: &str, report: &T, text: &str) {
+    pub(crate) fn final_report<T: Serialize>(self, name: &str, report: &T, text: &str) {
         match self.format {
             Format::Table => self.note(text),
             Format::Json => to_stderr(&format!("{}\n", json!({ name: report }))),
@@ -184,7 +184,7 @@ impl Output {
     }
 
     fn draw_progress(self, text: &str) {
-        if self.attended {
+        if self.interactive {
             // This bypasses the colour filter, which would remove the control sequence.
             let mut stderr = io::stderr().lock();
             let _ = write!(stderr, "\r\u{1b}[2K{text}").and_then(|()| stderr.flush());

@@ -113,14 +113,14 @@ impl RegistrationArgs {
     }
 }
 
-/// Checks that a service can have this name. `what` names it in the error.
-pub(crate) fn check_service(what: &str, name: &str) -> Result<(), String> {
+/// Checks that a service can have this name. `flag` names it in the error.
+pub(crate) fn check_service(flag: &str, name: &str) -> Result<(), String> {
     let is_plain = !name.contains(|c: char| c == '.' || c.is_ascii_uppercase());
     if is_name(name, NAME_BYTES_MAX) && is_plain && name != "trimtab" {
         return Ok(());
     }
     Err(format!(
-        "{what} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
+        "{flag} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
          starting and ending with a letter or digit, and not trimtab"
     ))
 }

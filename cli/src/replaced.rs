@@ -10,7 +10,7 @@ use crate::output::format::author;
 use crate::output::rules;
 
 /// The time limit of the check. It also applies if the time of the command is over.
-pub(crate) const ASK_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that the route of each service is still the route that the change of `revision` made.
 ///
@@ -21,7 +21,7 @@ pub(crate) async fn check_routes(
     services: &[String],
     revision: u64,
 ) -> Result<(), CliError> {
-    let admin = context.admin.clone().with_deadline(ASK_WITHIN);
+    let admin = context.admin.clone().with_timeout(CHECK_TIMEOUT);
     for service in services {
         // The service may be deleted, or no replica may answer. Neither shows that the change was
         // replaced, so the service is skipped.
@@ -50,21 +50,21 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
         .iter()
         .position(|change| change.revision <= revision)?;
     let (newer, older) = history.split_at(position);
-    let made = older.first()?;
+    let original = older.first()?;
 
     // Only the newest route decides whether the settings are in effect, because a later change may
     // have restored them. If they are not, the oldest change that replaced them is named.
-    if !replaces(newer.first()?, made) {
+    if !replaces(newer.first()?, original) {
         return None;
     }
-    newer.iter().rev().find(|later| replaces(later, made))
+    newer.iter().rev().find(|later| replaces(later, original))
 }
 
-/// Whether the route after `later` lacks the settings that `made` has changed.
-fn replaces(later: &RouteChange, made: &RouteChange) -> bool {
-    let intended = made.after();
+/// Whether the route after `later` lacks the settings that `original` has changed.
+fn replaces(later: &RouteChange, original: &RouteChange) -> bool {
+    let intended = original.after();
     let now = later.after();
-    let Some(before) = &made.before else {
+    let Some(before) = &original.before else {
         return now.weights != intended.weights;
     };
 

@@ -19,16 +19,16 @@ const INTERRUPTED: i32 = 130;
 ///
 /// # Errors
 /// The process cannot listen for signals.
-pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = ()>> {
+pub(crate) fn shutdown_requested() -> io::Result<impl Future<Output = ()>> {
     stop_on(terminal_closed()?)
 }
 
-/// As [`asked_to_stop`], for a replica. A replica logs SIGHUP and continues, because logrotate and
+/// As [`shutdown_requested`], for a replica. A replica logs SIGHUP and continues, because logrotate and
 /// service managers send this signal to reload a server.
 ///
 /// # Errors
 /// The process cannot listen for signals.
-pub(crate) fn replica_asked_to_stop() -> io::Result<impl Future<Output = ()>> {
+pub(crate) fn replica_shutdown_requested() -> io::Result<impl Future<Output = ()>> {
     #[cfg(unix)]
     {
         let mut hangup = signal(SignalKind::hangup())?;

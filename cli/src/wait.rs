@@ -11,17 +11,17 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_duration};
 use crate::output::heartbeat;
-use crate::output::table::{NOTHING, Table};
-use crate::signals::asked_to_stop;
+use crate::output::table::{PLACEHOLDER, Table};
+use crate::signals::shutdown_requested;
 
 /// The pause before the next request if the registry did not answer.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The interval between checks that the change is still in effect.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// If the wait lasts this much longer than the connected callers needed, the message says so.
-const EXTRA_WAIT_MENTIONED_FROM: Duration = Duration::from_secs(1);
+const EXTRA_WAIT_SHOWN_MIN: Duration = Duration::from_secs(1);
 
 const HINT: &str =
     "the change is made. Wait longer with --timeout, or see the callers with `trimtab status`";
@@ -44,13 +44,13 @@ pub(crate) struct AckReport {
 }
 
 /// Waits until all callers of `services` use `revision`, at most for the time limit of the command.
-/// Then reports how the wait ended. `sent` is the time when the change was sent. `check` fails if
+/// Then reports how the wait ended. `sent_at` is the time when the change was sent. `check` fails if
 /// another change has replaced this change, which ends the wait.
 pub(crate) async fn for_acks(
     context: &Context,
     services: &[String],
     revision: u64,
-    sent: Instant,
+    sent_at: Instant,
     check: impl AsyncFn() -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let output = context.output;
@@ -61,9 +61,9 @@ pub(crate) async fn for_acks(
         &context.admin,
         services,
         revision,
-        sent,
-        |extra| Instant::now() + context.wait_left_beyond(extra),
-        |report| output.progress(&report.sentence()),
+        sent_at,
+        |extra| Instant::now() + context.remaining_wait_with_extra(extra),
+        |report| output.progress(&report.summary()),
     );
     let replaced = async {
         loop {
@@ -71,7 +71,7 @@ pub(crate) async fn for_acks(
             check().await?;
         }
     };
-    let interrupted = asked_to_stop()?;
+    let interrupted = shutdown_requested()?;
 
     let report = tokio::select! {
         report = acks => report,
@@ -86,7 +86,7 @@ pub(crate) async fn for_acks(
     // A replaced change is not in effect, even if the callers confirmed it. So the check runs once
     // more, and its error takes precedence over the report.
     check().await?;
-    report?.conclude(context)
+    report?.finish(context)
 }
 
 /// Requests the progress until all callers use the revision or the time is over. Calls
@@ -99,7 +99,7 @@ pub(crate) async fn collect(
     admin: &AdminClient,
     services: &[String],
     revision: u64,
-    sent: Instant,
+    sent_at: Instant,
     deadline: impl Fn(Duration) -> Instant,
     mut on_progress: impl FnMut(&AckReport),
 ) -> Result<AckReport, CliError> {
@@ -108,17 +108,17 @@ pub(crate) async fn collect(
     let mut last_error = None;
     let mut until = deadline(Duration::ZERO);
 
-    while let Ok(answer) = timeout_at(until, acks.next()).await {
-        match answer {
+    while let Ok(response) = timeout_at(until, acks.next()).await {
+        match response {
             Ok(Some(progress)) => {
-                let report = AckReport::new(revision, progress, sent.elapsed(), last.as_ref());
+                let report = AckReport::new(revision, progress, sent_at.elapsed(), last.as_ref());
                 on_progress(&report);
 
                 until = until.max(deadline(report.extra_wait()));
-                let is_over = report.progress.complete || Instant::now() >= until;
+                let is_done = report.progress.complete || Instant::now() >= until;
                 last = Some(report);
                 last_error = None;
-                if is_over {
+                if is_done {
                     break;
                 }
             }
@@ -127,27 +127,27 @@ pub(crate) async fn collect(
             // until the deadline.
             Err(error) => {
                 last_error = Some(error.to_string());
-                sleep(PAUSE).await;
+                sleep(RETRY_BACKOFF).await;
             }
         }
     }
 
-    let elapsed = sent.elapsed();
+    let elapsed = sent_at.elapsed();
     match last {
         Some(last) => Ok(AckReport {
             elapsed_ms: milliseconds(elapsed),
             last_error,
             ..last
         }),
-        None => Err(no_answer(revision, elapsed, last_error)),
+        None => Err(no_response_error(revision, elapsed, last_error)),
     }
 }
 
-fn no_answer(revision: u64, elapsed: Duration, why: Option<String>) -> CliError {
-    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+fn no_response_error(revision: u64, elapsed: Duration, cause: Option<String>) -> CliError {
+    let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
     let after = format_duration(elapsed);
     let message = format!(
-        "the change is made (revision {revision}), but no replica said within {after} which callers use it{why}"
+        "the change is made (revision {revision}), but no replica said within {after} which callers use it{cause}"
     );
     CliError::new(ErrorReason::WaitTimeout, message).hint(HINT)
 }
@@ -162,13 +162,13 @@ impl AckReport {
         before: Option<&AckReport>,
     ) -> Self {
         let elapsed_ms = milliseconds(elapsed);
-        let all_follow = progress.confirmed == progress.callers;
+        let all_confirmed = progress.confirmed == progress.callers;
         let propagation_ms = before.and_then(|before| before.propagation_ms);
         Self {
             revision,
             progress,
             elapsed_ms,
-            propagation_ms: all_follow.then_some(propagation_ms.unwrap_or(elapsed_ms)),
+            propagation_ms: all_confirmed.then_some(propagation_ms.unwrap_or(elapsed_ms)),
             last_error: None,
         }
     }
@@ -179,17 +179,17 @@ impl AckReport {
 
     /// The time until the connected callers followed. If some of them do not follow, this is the
     /// time until now.
-    fn followed(&self) -> Duration {
+    fn propagation(&self) -> Duration {
         from_milliseconds(self.propagation_ms.unwrap_or(self.elapsed_ms))
     }
 
     /// Reports how the wait ended. On success, this is a note. Otherwise it prints the callers that
     /// do not follow, and returns an error.
-    fn conclude(self, context: &Context) -> Result<(), CliError> {
+    fn finish(self, context: &Context) -> Result<(), CliError> {
         let output = context.output;
         output.warnings(&self.progress.warnings);
         if self.progress.complete {
-            output.ended("acks", &self, &self.sentence());
+            output.final_report("acks", &self, &self.summary());
             return Ok(());
         }
 
@@ -203,7 +203,7 @@ impl AckReport {
 
     /// Describes how many callers use the revision, and what the command waits for: "revision 8812
     /// in effect on 3 of 4 callers after 14 ms".
-    pub(crate) fn sentence(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         if self.progress.callers == 0 && self.progress.complete {
             return format!("revision {} in effect; there are no callers", self.revision);
         }
@@ -213,7 +213,10 @@ impl AckReport {
     /// Like [`AckReport::sentence`], for a wait that ended too early. The text must not read like a
     /// success.
     fn failure(&self) -> String {
-        let last_error = self.last_error.as_ref().map(|why| format!("; then {why}"));
+        let last_error = self
+            .last_error
+            .as_ref()
+            .map(|cause| format!("; then {cause}"));
         format!(
             "not all callers confirmed revision {} within {}: it is {}{}",
             self.revision,
@@ -232,21 +235,21 @@ impl AckReport {
             "in effect on {} of {} callers after {}{}",
             format_count(self.progress.confirmed.into()),
             format_count(callers),
-            format_duration(self.followed()),
+            format_duration(self.propagation()),
             self.wait_reason()
         )
     }
 
     /// Describes what the command waits or waited for, in addition to the connected callers.
     fn wait_reason(&self) -> String {
-        let waited = self.elapsed().saturating_sub(self.followed());
+        let waited = self.elapsed().saturating_sub(self.propagation());
         if !self.extra_wait().is_zero() {
             let time = format_duration(self.extra_wait());
             format!("; callers that poll or cache can need {time}")
         } else if self.progress.absent > 0 {
             let absent = format_count(self.progress.absent.into());
             format!("; waiting for {absent} that lost their replica and have not reconnected")
-        } else if waited < EXTRA_WAIT_MENTIONED_FROM {
+        } else if waited < EXTRA_WAIT_SHOWN_MIN {
             String::new()
         } else if self.progress.complete {
             let waited = format_duration(waited);
@@ -286,7 +289,7 @@ fn laggard_table(laggards: &[Laggard]) -> String {
         table.row([
             laggard.name.clone().into(),
             match laggard.kind.as_str() {
-                "" => NOTHING.into(),
+                "" => PLACEHOLDER.into(),
                 kind => kind.into(),
             },
             laggard.service.clone().into(),
@@ -318,39 +321,47 @@ mod tests {
 
     #[test]
     fn wait_for_callers_that_are_not_connected_is_told_apart() {
-        let mut waits = report(3, 3, false);
-        waits.elapsed_ms = 2_500.0;
-        let followed = "revision 8812 in effect on 3 of 3 callers after 14 ms";
-        let rest = |waits: &AckReport| waits.sentence().replace(followed, "");
+        let mut waiting = report(3, 3, false);
+        waiting.elapsed_ms = 2_500.0;
+        let propagation = "revision 8812 in effect on 3 of 3 callers after 14 ms";
+        let rest = |waiting: &AckReport| waiting.summary().replace(propagation, "");
         assert_eq!(
-            rest(&waits),
+            rest(&waiting),
             "; waiting for a replica that may have more callers"
         );
-        waits.progress.absent = 12;
-        let told = "; waiting for 12 that lost their replica and have not reconnected";
+        waiting.progress.absent = 12;
+        let reported = "; waiting for 12 that lost their replica and have not reconnected";
         assert_eq!(
-            waits.failure(),
+            waiting.failure(),
             format!(
-                "not all callers confirmed revision 8812 within 2.5 s: it is in effect on 3 of 15 callers after 14 ms{told}"
+                "not all callers confirmed revision 8812 within 2.5 s: it is in effect on 3 of 15 callers after 14 ms{reported}"
             )
         );
-        waits.progress.absent = 0;
-        waits.progress.complete = true;
-        let told = "; 2.5 s more for callers that reconnected";
-        assert_eq!(rest(&waits), told);
+        waiting.progress.absent = 0;
+        waiting.progress.complete = true;
+        let reported = "; 2.5 s more for callers that reconnected";
+        assert_eq!(rest(&waiting), reported);
     }
 
     #[test]
     fn missing_callers_are_not_reported_as_0_of_0() {
-        let mut waits = report(0, 0, false);
-        assert!(!waits.failure().contains("0 of 0"), "{}", waits.failure());
-        waits.progress.absent = 1;
-        assert!(waits.failure().contains("0 of 1"), "{}", waits.failure());
+        let mut waiting = report(0, 0, false);
+        assert!(
+            !waiting.failure().contains("0 of 0"),
+            "{}",
+            waiting.failure()
+        );
+        waiting.progress.absent = 1;
+        assert!(
+            waiting.failure().contains("0 of 1"),
+            "{}",
+            waiting.failure()
+        );
     }
 
     #[test]
     fn silent_registry_is_not_taken_for_one_without_callers() {
-        let failure = no_answer(8_812, Duration::from_secs(2), Some("no answer".into()));
+        let failure = no_response_error(8_812, Duration::from_secs(2), Some("no answer".into()));
         let text = failure.to_text();
         assert!(!text.contains("0 of 0"), "{text}");
         assert!(text.contains("made (revision 8812)"), "{text}");
@@ -360,12 +371,12 @@ mod tests {
     fn the_end_of_a_wait_is_one_sentence() {
         let all = report(1_204, 1_204, true);
         assert_eq!(
-            all.sentence(),
+            all.summary(),
             "revision 8812 in effect on 1,204 of 1,204 callers after 14 ms"
         );
         let nobody = report(0, 0, true);
         assert_eq!(
-            nobody.sentence(),
+            nobody.summary(),
             "revision 8812 in effect; there are no callers"
         );
     }

@@ -23,10 +23,10 @@ use crate::endpoint::context::Protocol;
 use crate::endpoint_picker::EndpointPicker;
 use crate::error::Error;
 use crate::service::ServiceChannel;
-use crate::tls::Proof;
+use crate::tls::PeerVerification;
 
 /// A warning is logged when the registry has not answered for this time.
-const SLOW_START: Duration = Duration::from_secs(5);
+const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// How long `connect` waits for the registry. gRPC gives a connection the same time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -67,7 +67,7 @@ pub struct BalancerBuilder {
     client: Arc<ClientInner>,
     pub(crate) service: String,
     pub(crate) keepalive: Option<Duration>,
-    proof: Option<Proof>,
+    verification: Option<PeerVerification>,
     pub(crate) options: CallOptions,
     has_retry_policy: bool,
     pub(crate) has_trust_setting: bool,
@@ -140,7 +140,7 @@ impl BalancerBuilder {
             client,
             service,
             keepalive: None,
-            proof: None,
+            verification: None,
             options: CallOptions::default(),
             has_retry_policy: false,
             has_trust_setting: false,
@@ -221,7 +221,7 @@ impl BalancerBuilder {
     /// Not needed for instances with a certificate of Trimtab. They prove the identity that
     /// registered them.
     pub fn tls_ca(mut self, file: impl Into<PathBuf>, server_name: impl Into<String>) -> Self {
-        self.proof = Some(Proof::OwnCa {
+        self.verification = Some(PeerVerification::CustomCa {
             file: file.into(),
             server_name: server_name.into(),
         });
@@ -232,7 +232,7 @@ impl BalancerBuilder {
     /// `spiffe://trimtab/service/catalog`. By default, the registry decides: an instance without
     /// TLS gets calls without TLS, and operators can register one.
     pub fn identity(mut self, identity: &str) -> Self {
-        self.proof = Some(Proof::Identity(identity.into()));
+        self.verification = Some(PeerVerification::Identity(identity.into()));
         self
     }
 
@@ -259,7 +259,7 @@ impl BalancerBuilder {
     /// # Errors
     /// - The errors of [`connect_lazy`](Self::connect_lazy).
     /// - [`Error::NotFound`]: the service is not registered.
-    /// - [`Error::Deadline`]: neither the registry nor the cache has answered within 20 seconds.
+    /// - [`Error::DeadlineExceeded`]: neither the registry nor the cache has answered within 20 seconds.
     /// - [`Error::Unauthenticated`]: only one side uses TLS, or a certificate is refused.
     pub async fn connect(self) -> Result<Balancer, Error> {
         let channel = self.http2_channel()?;
@@ -301,7 +301,7 @@ impl BalancerBuilder {
             ("untrusted_requests", self.has_trust_setting),
             ("hedge_after", self.options.hedge_after.is_some()),
             ("keepalive_time", self.keepalive.is_some()),
-            ("identity or tls_ca", self.proof.is_some()),
+            ("identity or tls_ca", self.verification.is_some()),
         ];
         if let Some((setting, _)) = unsupported.iter().find(|(_, is_set)| *is_set) {
             return Err(Error::invalid(format!(
@@ -322,18 +322,18 @@ impl BalancerBuilder {
 
     pub(crate) fn channel(&self, protocol: Protocol) -> Result<Arc<ServiceChannel>, Error> {
         self.client
-            .channel(&self.service, protocol, self.proof.as_ref())
+            .channel(&self.service, protocol, self.verification.as_ref())
     }
 
     /// Waits until calls use the first view of a service that exists.
     async fn wait_for_route(&self, channel: &ServiceChannel) -> Result<(), Error> {
         let state = tokio::select! {
             state = self.first_view(channel) => state?,
-            error = channel.subscription().until_untrusted() => {
+            error = channel.subscription().wait_for_auth_error() => {
                 // TLS prevents a connection to the registry, so only the cache can have a view.
                 self.cached_view(channel).await.ok_or(error)?
             }
-            () = sleep(CONNECT_TIMEOUT) => return Err(self.no_view_within(CONNECT_TIMEOUT)),
+            () = sleep(CONNECT_TIMEOUT) => return Err(self.view_timeout_error(CONNECT_TIMEOUT)),
         };
 
         if let ViewState::Absent { revision, .. } = state {
@@ -353,7 +353,7 @@ impl BalancerBuilder {
         let mut view_state = channel.subscription().view_state();
         let is_known = |state: &ViewState| !matches!(state, ViewState::Unknown);
         let known = view_state.wait_for(is_known);
-        if timeout(SLOW_START, known).await.is_err() {
+        if timeout(SLOW_CONNECT_THRESHOLD, known).await.is_err() {
             tracing::warn!(
                 service = self.service,
                 replicas = self.endpoints(),
@@ -372,8 +372,8 @@ impl BalancerBuilder {
         (!matches!(state, ViewState::Unknown)).then_some(state)
     }
 
-    fn no_view_within(&self, limit: Duration) -> Error {
-        Error::Deadline {
+    fn view_timeout_error(&self, limit: Duration) -> Error {
+        Error::DeadlineExceeded {
             waiting_for: format!(
                 "the first view of {} from any of {}",
                 self.service,

@@ -16,9 +16,9 @@ use trimtab_client_core::balance::pick_endpoint::GroupChoice;
 use trimtab_client_core::sticky::Affinity;
 
 use crate::call::attempt::{Attempts, Event};
-use crate::call::classify::{correct_late_status, is_grpc};
+use crate::call::classify::{is_grpc, map_cancel_to_deadline_exceeded};
 pub use crate::call::deadline::Deadline;
-use crate::call::deadline::{GRPC_TIMEOUT, Limit};
+use crate::call::deadline::{CallDeadline, GRPC_TIMEOUT};
 use crate::call::request_body::RequestBody;
 use crate::call::response_body::ResponseBody;
 pub use crate::call::retry::RetryPolicy;
@@ -105,7 +105,7 @@ pub(crate) struct Call {
     is_grpc: bool,
     body: RequestBody,
     affinity: Affinity,
-    limit: Option<Limit>,
+    limit: Option<CallDeadline>,
     attempts: Attempts,
     /// The endpoints of attempts that failed or were hedged.
     tried: Vec<Arc<Endpoint>>,
@@ -150,9 +150,9 @@ pub(crate) fn call(
     );
     // The call is boxed, because moving it would cost as much as the pick.
     let call = Box::new(Call {
-        limit: Limit::earliest(&head.headers, deadline, options.timeout),
+        limit: CallDeadline::earliest(&head.headers, deadline, options.timeout),
         is_grpc,
-        affinity: Affinity::of(&head),
+        affinity: Affinity::from_request(&head),
         channel,
         options,
         head,
@@ -204,9 +204,9 @@ impl Call {
             let timer = self.next_attempt.into_iter().chain(deadline).min();
             match self.attempts.next(timer).await {
                 Event::Response(in_flight, response) => {
-                    let is_retriable =
-                        self.options.idempotent && self.options.retry.retries(&response);
-                    if !is_retriable {
+                    let is_retryable =
+                        self.options.idempotent && self.options.retry.is_retryable(&response);
+                    if !is_retryable {
                         return Ok(self.commit(in_flight, response));
                     }
                     self.response_failed(in_flight, response);
@@ -215,7 +215,7 @@ impl Call {
                 Event::Timer if deadline.is_some_and(|end| end <= Instant::now()) => {
                     return Err(self.deadline_exceeded());
                 }
-                Event::Timer => Box::pin(self.start_another()).await,
+                Event::Timer => Box::pin(self.start_next_attempt()).await,
             }
         }
     }
@@ -234,7 +234,7 @@ impl Call {
         );
 
         picked.await.map_err(|error| match self.limit {
-            Some(limit) if limit.end <= Instant::now() => Error::Deadline {
+            Some(limit) if limit.end <= Instant::now() => Error::DeadlineExceeded {
                 waiting_for: format!("waiting for an instance ({error})"),
                 after: limit.after,
             },
@@ -278,7 +278,7 @@ impl Call {
     /// When to hedge an attempt that starts now. Returns `None` if the call may not be hedged.
     fn next_hedge(&self) -> Option<Instant> {
         let hedge_after = self.options.hedge_after?;
-        if !self.options.idempotent || !self.may_retry() {
+        if !self.options.idempotent || !self.can_retry() {
             return None;
         }
         Instant::now().checked_add(hedge_after)
@@ -288,7 +288,7 @@ impl Call {
     ///
     /// A safe method such as GET may be retried if it got no response (RFC 9110, section 9.2.2).
     /// Its limit is lower, because the request itself may be what crashed the instance.
-    fn may_retry(&self) -> bool {
+    fn can_retry(&self) -> bool {
         let policy = &self.options.retry;
         let is_safe = self.head.method.is_safe() && self.started <= policy.safe_method_retries;
 
@@ -317,7 +317,7 @@ impl Call {
     /// Ends an attempt that has no response, and schedules the next one if that is allowed.
     fn attempt_failed(&mut self, in_flight: InFlight, mut failure: Failure) {
         let endpoint = Arc::clone(in_flight.endpoint());
-        self.last_failure = Some(LastFailure::Error(Error::Broken {
+        self.last_failure = Some(LastFailure::Error(Error::Transport {
             service: self.channel.service().to_string(),
             address: endpoint.connection.address().to_string(),
             reason: failure.reason,
@@ -365,11 +365,11 @@ impl Call {
             _ => rand::rng().random_range(RETRY_DELAY_MS),
         };
         let at = Instant::now() + Duration::from_millis(delay);
-        self.next_attempt = self.may_retry().then_some(at);
+        self.next_attempt = self.can_retry().then_some(at);
     }
 
     /// Retries after a failure, or hedges an attempt that has no response yet.
-    async fn start_another(&mut self) {
+    async fn start_next_attempt(&mut self) {
         self.next_attempt = None;
 
         let waiting: Vec<_> = self.attempts.endpoints().cloned().collect();
@@ -442,7 +442,7 @@ impl Call {
         let metrics = self.channel.metrics();
         let is_allowed = self.is_transparent || self.options.retry.withdraw();
         let counter = match (is_allowed, self.is_transparent, is_hedge) {
-            (false, ..) => &metrics.refused,
+            (false, ..) => &metrics.throttled,
             (true, true, _) => &metrics.not_sent,
             (true, false, true) => &metrics.hedged,
             (true, false, false) => &metrics.failed,
@@ -461,7 +461,7 @@ impl Call {
             None => format!("the response of {service}"),
         };
         let after = self.limit.map_or(Duration::ZERO, |limit| limit.after);
-        Error::Deadline { waiting_for, after }
+        Error::DeadlineExceeded { waiting_for, after }
     }
 
     /// Ends a call that has no attempt left, with the result of the last failed attempt.
@@ -471,7 +471,7 @@ impl Call {
             self.channel
                 .subscription()
                 .loads()
-                .request_refused(rule_group.as_ref());
+                .record_no_instance(rule_group.as_ref());
         }
 
         match self.last_failure.take() {
@@ -483,7 +483,7 @@ impl Call {
                 Ok(self.commit(in_flight, response))
             }
             Some(LastFailure::Error(error)) => Err(error),
-            None => Err(Error::Broken {
+            None => Err(Error::Transport {
                 service: self.channel.service().to_string(),
                 address: String::new(),
                 reason: "no attempt could be made".to_owned(),
@@ -527,7 +527,7 @@ impl Call {
             None
         };
 
-        correct_late_status(&mut head.headers, self.limit);
+        map_cancel_to_deadline_exceeded(&mut head.headers, self.limit);
         in_flight.response_started(outcome);
         in_flight.sample_response(&head);
         if is_complete {

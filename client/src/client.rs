@@ -14,7 +14,7 @@ use crate::environment::{self, setting};
 use crate::error::Error;
 use crate::http_client::HttpBuilder;
 use crate::instance::InstanceBuilder;
-use crate::own_release::OwnRelease;
+use crate::local_release::LocalRelease;
 use crate::registration::RegistrationBuilder;
 use crate::registry::replicas::{DEFAULT_ENDPOINT, Replicas};
 use crate::static_addresses::StaticAddresses;
@@ -22,7 +22,7 @@ use crate::tls;
 
 /// The maximum length of a program name. Longer names are not used, because the registry limits the
 /// names of processes.
-const PROGRAM_NAME_BYTES_MAX: usize = 64;
+const BINARY_NAME_BYTES_MAX: usize = 64;
 
 /// Connects a process to the registry. Cheap to clone. Create one client for each process.
 ///
@@ -132,7 +132,8 @@ impl Client {
         }
 
         let inner = Arc::clone(&self.inner);
-        RegistrationBuilder::new(inner, service.into()).located(group.into(), address.into())
+        RegistrationBuilder::new(inner, service.into())
+            .with_group_and_address(group.into(), address.into())
     }
 
     /// Reports that the instances of this client serve a certificate that is due for renewal, and
@@ -140,9 +141,10 @@ impl Client {
     ///
     /// This is for `trimtab run`, whose program may not read its certificate files again.
     #[doc(hidden)]
-    pub fn report_ending_certificate(&self, ends: Option<SystemTime>) {
-        let since_1970 = ends.and_then(|ends| ends.duration_since(SystemTime::UNIX_EPOCH).ok());
-        let seconds = since_1970.unwrap_or_default().as_secs();
+    pub fn report_expiring_certificate(&self, expires_at: Option<SystemTime>) {
+        let since_epoch = expires_at
+            .and_then(|expires_at| expires_at.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let seconds = since_epoch.unwrap_or_default().as_secs();
         self.inner
             .leases()
             .set_served_certificate_expires_at(seconds);
@@ -275,7 +277,7 @@ impl ClientBuilder {
             reads_bodies: !self.skips_bodies,
         });
         caller.validate()?;
-        let own_release = OwnRelease::new(Arc::clone(&caller), has_fixed_release);
+        let local_release = LocalRelease::new(Arc::clone(&caller), has_fixed_release);
 
         let tls_dir = setting(self.tls_dir, environment::TLS)?;
         let credentials = tls_dir.as_deref().map(tls::load).transpose()?;
@@ -290,7 +292,7 @@ impl ClientBuilder {
         let inner = ClientInner::start(
             replicas,
             caller,
-            own_release,
+            local_release,
             credentials,
             static_addresses,
             self.cache_dir,
@@ -314,10 +316,10 @@ fn release_from_env() -> Result<String, Error> {
 /// The name of the program and its process id.
 fn process_name() -> String {
     let path = std::env::args_os().next().map(PathBuf::from);
-    let program = path
+    let binary = path
         .as_ref()
         .and_then(|path| path.file_name()?.to_str())
-        .filter(|name| name.len() <= PROGRAM_NAME_BYTES_MAX)
+        .filter(|name| name.len() <= BINARY_NAME_BYTES_MAX)
         .unwrap_or("caller");
-    format!("{program}/{}", std::process::id())
+    format!("{binary}/{}", std::process::id())
 }

@@ -12,17 +12,17 @@ use trimtab_client_core::caller_info::CallerInfo;
 
 use crate::endpoint::context::{ConnectionContext, Protocol};
 use crate::error::Error;
-use crate::own_release::OwnRelease;
+use crate::local_release::LocalRelease;
 use crate::registration::keepalive;
 use crate::registration::leases::Leases;
 use crate::registry::cache::{self, Cache};
-use crate::registry::last_report::LastReports;
+use crate::registry::final_report::FinalReporter;
 use crate::registry::replicas::Replicas;
 use crate::registry::subscriptions::{SharedSubscriptions, Subscription};
 use crate::registry::watch_task;
 use crate::service::ServiceChannel;
 use crate::static_addresses::StaticAddresses;
-use crate::tls::{Credentials, InstanceTls, Proof};
+use crate::tls::{Credentials, InstanceTls, PeerVerification};
 
 /// The streams to the registry and the channels to services. The streams end when this value and
 /// all its channels are dropped.
@@ -31,7 +31,7 @@ pub(crate) struct ClientInner {
     caller: Arc<CallerInfo>,
     /// The certificate of this process. `None`: it uses no TLS.
     credentials: Option<Credentials>,
-    own_release: OwnRelease,
+    local_release: LocalRelease,
     subscriptions: Arc<SharedSubscriptions>,
     static_addresses: StaticAddresses,
     runtime: Handle,
@@ -52,7 +52,7 @@ type Channels = HashMap<ChannelKey, Weak<ServiceChannel>>;
 struct ChannelKey {
     service: Arc<str>,
     protocol: Protocol,
-    proof: Option<Proof>,
+    verification: Option<PeerVerification>,
 }
 
 impl ClientInner {
@@ -63,7 +63,7 @@ impl ClientInner {
     pub(crate) fn start(
         replicas: Replicas,
         caller: Arc<CallerInfo>,
-        own_release: OwnRelease,
+        local_release: LocalRelease,
         credentials: Option<Credentials>,
         static_addresses: StaticAddresses,
         cache_dir: Option<PathBuf>,
@@ -77,17 +77,17 @@ impl ClientInner {
         let subscriptions = Arc::new(SharedSubscriptions::default());
         tokio::spawn(watch_task::run(
             replicas.clone(),
-            own_release.subscribe(),
+            local_release.subscribe(),
             Arc::clone(&subscriptions),
             stop.clone(),
         ));
 
-        let last_reports = LastReports {
+        let final_reporter = FinalReporter {
             replicas: replicas.clone(),
-            caller: own_release.subscribe(),
+            caller: local_release.subscribe(),
             subscriptions: Arc::clone(&subscriptions),
         };
-        tokio::spawn(last_reports.run(stop.clone()));
+        tokio::spawn(final_reporter.run(stop.clone()));
 
         let leases = Arc::new(Leases::default());
         tokio::spawn(keepalive::run(
@@ -100,7 +100,7 @@ impl ClientInner {
             replicas,
             caller,
             credentials,
-            own_release,
+            local_release,
             subscriptions,
             static_addresses,
             runtime: Handle::current(),
@@ -133,8 +133,8 @@ impl ClientInner {
         self.credentials.as_ref()
     }
 
-    pub(crate) fn own_release(&self) -> &OwnRelease {
-        &self.own_release
+    pub(crate) fn local_release(&self) -> &LocalRelease {
+        &self.local_release
     }
 
     pub(crate) fn leases(&self) -> &Leases {
@@ -146,21 +146,21 @@ impl ClientInner {
         &self,
         service: &str,
         protocol: Protocol,
-        proof: Option<&Proof>,
+        verification: Option<&PeerVerification>,
     ) -> Result<Arc<ServiceChannel>, Error> {
         let mut channels = self.channels.lock();
         let service: Arc<str> = service.into();
         let key = ChannelKey {
             service: Arc::clone(&service),
             protocol,
-            proof: proof.cloned(),
+            verification: verification.cloned(),
         };
         if let Some(channel) = channels.get(&key).and_then(Weak::upgrade) {
             return Ok(channel);
         }
         channels.retain(|_, channel| channel.strong_count() > 0);
 
-        let tls = InstanceTls::new(self.credentials.clone(), proof)?;
+        let tls = InstanceTls::new(self.credentials.clone(), verification)?;
         let subscription = match self.static_addresses.subscribe(&service)? {
             Some(pinned) => pinned,
             None => self.watch(service)?,

@@ -15,11 +15,11 @@ pub(crate) struct ConnectTimeout {
 
 impl ConnectTimeout {
     /// The limit of the first attempt.
-    pub(crate) const FIRST: Duration = Duration::from_secs(1);
+    pub(crate) const INITIAL: Duration = Duration::from_secs(1);
 
     pub(crate) fn new(max: Duration) -> Self {
         Self {
-            current: Mutex::new(Self::FIRST),
+            current: Mutex::new(Self::INITIAL),
             max,
         }
     }
@@ -30,7 +30,7 @@ impl ConnectTimeout {
     }
 
     /// Gives the next attempt twice the time that the last one took, or was given.
-    pub(crate) fn record(&self, took: Duration) {
-        *self.current.lock() = took.saturating_mul(2).clamp(Self::FIRST, self.max);
+    pub(crate) fn record(&self, elapsed: Duration) {
+        *self.current.lock() = elapsed.saturating_mul(2).clamp(Self::INITIAL, self.max);
     }
 }

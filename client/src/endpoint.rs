@@ -93,7 +93,7 @@ impl InFlight {
     /// Call it when the headers of a response arrived. `outcome` is set if they decide it.
     pub(crate) fn response_started(&mut self, outcome: Option<Outcome>) {
         self.endpoint.connection.record_response();
-        if outcome.is_none_or(Outcome::is_answer) {
+        if outcome.is_none_or(Outcome::is_healthy_response) {
             self.endpoint
                 .response_started(&mut self.call, Instant::now());
         }
@@ -119,7 +119,7 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         let endpoint = &self.endpoint;
         if endpoint.request_ended(&self.call, self.outcome, Instant::now()) {
-            endpoint.connection.suspect();
+            endpoint.connection.request_outlier_check();
         }
     }
 }

@@ -186,13 +186,13 @@ impl PickedEndpoint {
     /// removed, ejected or unreachable. Finish the current call, then close the connection. This is
     /// true before the registry counts this process as a caller that uses the new route.
     pub fn is_withdrawn(&self) -> bool {
-        !self.channel.takes_requests(self.in_flight.endpoint())
+        !self.channel.accepts_requests(self.in_flight.endpoint())
     }
 
     /// Waits until [`is_withdrawn`](Self::is_withdrawn) is true. Cancel safe.
     pub async fn withdrawn(&self) {
         let endpoint = self.in_flight.endpoint();
-        self.channel.until_withdrawn(endpoint).await;
+        self.channel.wait_until_withdrawn(endpoint).await;
     }
 
     /// Reports that the connection is open, or that the response has begun. The call stays in

@@ -15,12 +15,12 @@ pub(crate) const SERVES_TLS: &str = "TRIMTAB_SERVES_TLS";
 pub(crate) const STATIC_ADDRESSES: &str = "TRIMTAB_STATIC_ADDRESSES";
 
 /// Returns the value that the program has set in its code, or else that of the variable.
-pub(crate) fn setting<T>(in_code: Option<T>, name: &str) -> Result<Option<T>, Error>
+pub(crate) fn setting<T>(explicit: Option<T>, name: &str) -> Result<Option<T>, Error>
 where
     T: std::str::FromStr<Err: std::fmt::Display>,
 {
-    if in_code.is_some() {
-        return Ok(in_code);
+    if explicit.is_some() {
+        return Ok(explicit);
     }
 
     let text = match env::var(name) {

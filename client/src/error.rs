@@ -15,7 +15,7 @@ pub use trimtab_proto::error_details::{ErrorDetails, Reason};
 pub enum Error {
     /// A name, number or address is not valid. Nothing changed. The same request fails again.
     #[error("{0}")]
-    Invalid(Refusal),
+    Invalid(Rejection),
 
     /// The service, instance or revision does not exist.
     #[error("{0}")]
@@ -23,12 +23,12 @@ pub enum Error {
 
     /// A safety check refused the change. Nothing changed. The message has the numbers.
     #[error("{0}")]
-    Refused(Refusal),
+    Rejected(Rejection),
 
     /// A safety check refused the change, because too few instances are ready, a group is still in
     /// use, or a replica is behind. Nothing changed. The same request can succeed later.
     #[error("{0}")]
-    NotReady(Refusal),
+    NotReady(Rejection),
 
     /// Another request changed the route or the instance first. This request changed nothing. The
     /// message names the other request.
@@ -76,7 +76,7 @@ pub enum Error {
     #[error(
         "no instance of {service}{} {}",
         for_rule(rule),
-        why_none(*known, *not_ready, *without_free_stream, last_error)
+        no_instance_reason(*known, *not_ready, *without_free_stream, last_error)
     )]
     NoInstance {
         /// The service called.
@@ -96,7 +96,7 @@ pub enum Error {
 
     /// The connection broke after the call was sent.
     #[error("the connection to {address} ({service}) broke during the call: {reason}")]
-    Broken {
+    Transport {
         /// The service called.
         service: String,
         /// The address of the instance.
@@ -107,7 +107,7 @@ pub enum Error {
 
     /// A time limit was exceeded.
     #[error("{waiting_for} took longer than {after:.1?}")]
-    Deadline {
+    DeadlineExceeded {
         /// What took too long.
         waiting_for: String,
         /// The limit.
@@ -115,7 +115,7 @@ pub enum Error {
     },
 
     /// An instance cannot listen, or its server has ended with an error.
-    #[error("the instance cannot serve: {}", with_causes(&**.0))]
+    #[error("the instance cannot serve: {}", error_chain(&**.0))]
     Serve(BoxError),
 
     /// An HTTP request is not valid, or its response cannot be used.
@@ -154,7 +154,7 @@ fn for_rule(rule: &Option<String>) -> String {
     }
 }
 
-fn why_none(
+fn no_instance_reason(
     known: usize,
     not_ready: usize,
     without_free_stream: usize,
@@ -180,14 +180,14 @@ fn why_none(
 /// Why a request was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Refusal {
+pub struct Rejection {
     /// The text for people. It may change with any release.
     pub message: String,
     /// The reason, the field and the possible overrides, for programs.
     pub details: ErrorDetails,
 }
 
-impl From<String> for Refusal {
+impl From<String> for Rejection {
     fn from(message: String) -> Self {
         Self {
             message,
@@ -221,7 +221,7 @@ impl Error {
     /// Whether a time limit was exceeded.
     pub fn is_timeout(&self) -> bool {
         match self {
-            Self::Deadline { .. } => true,
+            Self::DeadlineExceeded { .. } => true,
             #[cfg(feature = "reqwest")]
             Self::Reqwest(error) => error.is_timeout(),
             _ => false,
@@ -232,16 +232,18 @@ impl Error {
     #[doc(hidden)]
     pub fn from_status(request: &'static str, status: Status) -> Self {
         let message = status.message().to_owned();
-        let details = ErrorDetails::of(&status);
+        let details = ErrorDetails::from_status(&status);
         let is_not_ready = details.reason == Some(Reason::NotReady);
 
         match status.code() {
             Code::FailedPrecondition if is_not_ready => {
-                Self::NotReady(Refusal { message, details })
+                Self::NotReady(Rejection { message, details })
             }
-            Code::InvalidArgument | Code::OutOfRange => Self::Invalid(Refusal { message, details }),
+            Code::InvalidArgument | Code::OutOfRange => {
+                Self::Invalid(Rejection { message, details })
+            }
             Code::NotFound => Self::NotFound(message),
-            Code::FailedPrecondition => Self::Refused(Refusal { message, details }),
+            Code::FailedPrecondition => Self::Rejected(Rejection { message, details }),
             Code::Aborted => Self::Conflict(message),
             Code::PermissionDenied => Self::PermissionDenied(message),
             Code::Unknown => Self::UnknownOutcome {
@@ -259,8 +261,8 @@ impl Error {
             | Self::UnknownOutcome { .. }
             | Self::NotReady(_)
             | Self::NoInstance { .. }
-            | Self::Broken { .. }
-            | Self::Deadline { .. } => true,
+            | Self::Transport { .. }
+            | Self::DeadlineExceeded { .. } => true,
             Self::Other(status) => matches!(
                 status.code(),
                 Code::ResourceExhausted | Code::Cancelled | Code::DeadlineExceeded
@@ -298,15 +300,15 @@ impl From<Error> for Status {
         let code = match &error {
             Error::Invalid(_) => Code::InvalidArgument,
             Error::NotFound(_) => Code::NotFound,
-            Error::Refused(_) | Error::NotReady(_) => Code::FailedPrecondition,
+            Error::Rejected(_) | Error::NotReady(_) => Code::FailedPrecondition,
             Error::Conflict(_) => Code::Aborted,
             Error::PermissionDenied(_) => Code::PermissionDenied,
             Error::Unauthenticated { .. } => Code::Unauthenticated,
-            Error::Unavailable { .. } | Error::NoInstance { .. } | Error::Broken { .. } => {
+            Error::Unavailable { .. } | Error::NoInstance { .. } | Error::Transport { .. } => {
                 Code::Unavailable
             }
             Error::UnknownOutcome { .. } => Code::Unknown,
-            Error::Deadline { .. } => Code::DeadlineExceeded,
+            Error::DeadlineExceeded { .. } => Code::DeadlineExceeded,
             Error::Malformed(_) | Error::Serve(_) => Code::Internal,
             #[cfg(feature = "reqwest")]
             Error::Reqwest(error) if error.is_timeout() => Code::DeadlineExceeded,
@@ -316,7 +318,7 @@ impl From<Error> for Status {
             Error::Other(status) => status.code(),
         };
 
-        let mut status = Status::new(code, with_causes(&error));
+        let mut status = Status::new(code, error_chain(&error));
         status.set_source(std::sync::Arc::new(error));
         status
     }
@@ -339,7 +341,7 @@ impl fmt::Display for AttemptErrors {
 }
 
 /// Formats an error and its causes as one line.
-pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -394,7 +396,7 @@ mod tests {
         assert!(matches!(sorted(Status::not_found("x")), Error::NotFound(_)));
         assert!(matches!(
             sorted(Status::failed_precondition("x")),
-            Error::Refused(_)
+            Error::Rejected(_)
         ));
         assert!(matches!(sorted(Status::aborted("x")), Error::Conflict(_)));
         assert!(matches!(

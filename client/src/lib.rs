@@ -139,14 +139,14 @@ mod endpoint_picker;
 mod environment;
 mod error;
 mod instance;
+mod local_release;
 mod metrics;
 mod open_files;
-mod own_release;
-mod pace;
 mod registration;
 mod service;
 mod shutdown;
 mod static_addresses;
+mod throttle;
 mod tls;
 mod user_agent;
 
@@ -157,7 +157,7 @@ pub use balancer::{Balancer, BalancerBuilder, ViewSource};
 pub use call::{Deadline, Idempotent, PickInfo, RetryPolicy};
 pub use client::{Client, ClientBuilder};
 pub use endpoint_picker::{EndpointPicker, PickedEndpoint};
-pub use error::{AttemptError, AttemptErrors, Error, ErrorDetails, Reason, Refusal};
+pub use error::{AttemptError, AttemptErrors, Error, ErrorDetails, Reason, Rejection};
 pub use instance::{Instance, InstanceBuilder, ReadinessHandle, Shutdown};
 pub use registration::{
     DRAIN_TIMEOUT, Drained, Protocol, Readiness, Registration, RegistrationBuilder,

@@ -14,7 +14,7 @@ pub(crate) struct ServiceMetrics {
     pub(crate) failed: Counter,
     pub(crate) hedged: Counter,
     /// Retries and hedges that the budget refused.
-    pub(crate) refused: Counter,
+    pub(crate) throttled: Counter,
     /// Calls that ended without an endpoint.
     pub(crate) no_instance: Counter,
 }
@@ -31,7 +31,7 @@ impl ServiceMetrics {
             not_sent: retries("not_sent"),
             failed: retries("failed"),
             hedged: retries("hedged"),
-            refused: counter!("trimtab_client_retries_throttled_total", vec![label()]),
+            throttled: counter!("trimtab_client_retries_throttled_total", vec![label()]),
             no_instance: counter!("trimtab_client_no_instance_requests_total", vec![label()]),
         }
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::LazyLock;
 
 /// The number of files that this process may open.
-pub(crate) static FILES: LazyLock<usize> = LazyLock::new(|| {
+pub(crate) static FILE_LIMIT: LazyLock<usize> = LazyLock::new(|| {
     #[cfg(unix)]
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     #[cfg(not(unix))]

@@ -18,9 +18,9 @@ use crate::client_inner::ClientInner;
 use crate::error::Error;
 use crate::registration::caller_acks::wait_for_acks;
 use crate::registration::leases::{Key, Lease};
-use crate::registration::registered::{NO_LIMIT, RegisteredInstance};
+use crate::registration::registered::{NO_TIMEOUT, RegisteredInstance};
 use crate::registry::failed_attempt::Retry;
-use crate::registry::replicas::DEFAULT_DEADLINE;
+use crate::registry::replicas::DEFAULT_TIMEOUT;
 
 /// A good timeout for [`Registration::drain`], 10 seconds. A new route reaches every live caller in
 /// less time.
@@ -197,18 +197,18 @@ impl RegistrationBuilder {
     /// While the registry is unavailable, it waits and tries again.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the message names the field, its value and the rule. [`Error::Refused`]:
+    /// [`Error::Invalid`]: the message names the field, its value and the rule. [`Error::Rejected`]:
     /// for example, the group is being torn down. [`Error::PermissionDenied`] and
     /// [`Error::Unauthenticated`]: the certificate does not allow it.
     pub async fn start(self) -> Result<Registration, Error> {
-        let limit = self.startup_timeout.unwrap_or(NO_LIMIT);
+        let limit = self.startup_timeout.unwrap_or(NO_TIMEOUT);
         let registration = self.prepare()?;
-        registration.register_within(limit).await?;
+        registration.register_with_timeout(limit).await?;
         Ok(registration)
     }
 
     /// Sets the group, and the address that callers connect to.
-    pub(crate) fn located(mut self, group: String, address: String) -> Self {
+    pub(crate) fn with_group_and_address(mut self, group: String, address: String) -> Self {
         self.instance.group = group;
         self.instance.address = address;
         self
@@ -229,7 +229,7 @@ impl RegistrationBuilder {
             instance_id: self.instance.id.clone(),
         }));
         self.client
-            .own_release()
+            .local_release()
             .instance_started(&self.request.service, &self.instance.group);
         self.request.instance = Some(self.instance);
 
@@ -268,8 +268,8 @@ impl fmt::Debug for RegistrationBuilder {
 
 impl Registration {
     /// Gets the first lease. Tries for up to `limit` while the registry is unavailable.
-    pub(crate) async fn register_within(&self, limit: Duration) -> Result<(), Error> {
-        self.instance.register_within(limit).await
+    pub(crate) async fn register_with_timeout(&self, limit: Duration) -> Result<(), Error> {
+        self.instance.register_with_timeout(limit).await
     }
 
     /// The name of the service.
@@ -310,7 +310,7 @@ impl Registration {
     async fn set_status(&self, status: wire::InstanceStatus, reason: &str) -> Result<(), Error> {
         self.instance.set_desired_status(status, reason);
         // A lost lease is no error here, because the next registration carries the new status.
-        self.instance.send_status(DEFAULT_DEADLINE).await?;
+        self.instance.send_status(DEFAULT_TIMEOUT).await?;
         Ok(())
     }
 
@@ -347,21 +347,21 @@ impl Registration {
     /// Callers continue to call this instance. The registration continues when the registry is
     /// available again.
     #[doc(hidden)]
-    pub async fn registry_away(&self) -> String {
-        let mut away = self.instance.client.leases().away();
-        let reason = away.wait_for(Option::is_some).await;
+    pub async fn registry_unavailable(&self) -> String {
+        let mut unavailable = self.instance.client.leases().unavailable();
+        let reason = unavailable.wait_for(Option::is_some).await;
         // Fails only when the sender is dropped, but `self` owns it.
         reason
             .ok()
-            .and_then(|away| away.clone())
+            .and_then(|unavailable| unavailable.clone())
             .unwrap_or_default()
     }
 
     /// Waits until the registry answers keepalives.
     #[doc(hidden)]
-    pub async fn registry_back(&self) {
-        let mut away = self.instance.client.leases().away();
-        let _ = away.wait_for(Option::is_none).await;
+    pub async fn registry_available(&self) {
+        let mut unavailable = self.instance.client.leases().unavailable();
+        let _ = unavailable.wait_for(Option::is_none).await;
     }
 
     /// Removes the instance from the service without a failed call. Stops new calls, waits until
@@ -392,8 +392,8 @@ impl Registration {
         let started = Instant::now();
         self.instance.stop_registering().await;
 
-        let deadline = timeout.max(DEFAULT_DEADLINE);
-        let Some(revision) = self.instance.send_status(deadline).await? else {
+        let total_timeout = timeout.max(DEFAULT_TIMEOUT);
+        let Some(revision) = self.instance.send_status(total_timeout).await? else {
             // The lease was lost, so the instance is in no view, and there are no acks to wait for.
             return Ok(Drained {
                 complete: true,
@@ -413,7 +413,7 @@ impl Registration {
     /// [`Error::Unavailable`] or [`Error::UnknownOutcome`]: no replica answered within 5 seconds.
     /// The registry then removes the instance after its TTL at the latest.
     pub async fn deregister(self) -> Result<(), Error> {
-        self.leave(None).await
+        self.deregister_inner(None).await
     }
 
     /// As [`deregister`](Self::deregister), for a supervisor whose program has ended by itself. A
@@ -423,10 +423,10 @@ impl Registration {
     /// The errors are those of [`deregister`](Self::deregister).
     #[doc(hidden)]
     pub async fn deregister_exited(self, exit_code: u32) -> Result<(), Error> {
-        self.leave(Some(exit_code)).await
+        self.deregister_inner(Some(exit_code)).await
     }
 
-    async fn leave(self, exit_code: Option<u32>) -> Result<(), Error> {
+    async fn deregister_inner(self, exit_code: Option<u32>) -> Result<(), Error> {
         self.instance.stop_registering().await;
         let lease = self.instance.lease.reference();
         // The keepalives end first, so that the lease expires even if the request below fails.
@@ -444,7 +444,7 @@ impl Registration {
         let deregistered = replicas.call(
             "Deregister",
             Retry::Idempotent,
-            DEFAULT_DEADLINE,
+            DEFAULT_TIMEOUT,
             |channel| {
                 let request = request.clone();
                 async move { RegistrationClient::new(channel).deregister(request).await }

@@ -3,7 +3,7 @@
 pub(crate) mod cache;
 mod connector;
 pub(crate) mod failed_attempt;
-pub(crate) mod last_report;
+pub(crate) mod final_report;
 mod replica;
 pub(crate) mod replica_channel;
 pub(crate) mod replicas;
@@ -13,4 +13,4 @@ pub(crate) mod watch_task;
 
 pub use failed_attempt::Retry;
 pub use replica_channel::ReplicaChannel;
-pub use replicas::{ConnectionId, DEFAULT_DEADLINE, DEFAULT_ENDPOINT, MESSAGE_BYTES_MAX, Replicas};
+pub use replicas::{ConnectionId, DEFAULT_ENDPOINT, DEFAULT_TIMEOUT, MESSAGE_BYTES_MAX, Replicas};

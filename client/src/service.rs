@@ -25,8 +25,8 @@ use crate::endpoint::subchannel::Subchannel;
 use crate::endpoint::{Endpoint, InFlight};
 use crate::error::Error;
 use crate::metrics::ServiceMetrics;
-use crate::pace::pause_after;
 use crate::registry::subscriptions::Subscription;
+use crate::throttle::throttle_delay;
 
 /// The maximum number of calls that wait for an endpoint. Further calls fail at once. Each waiting
 /// call needs a few kB.
@@ -37,7 +37,7 @@ const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An ack is sent when no call uses the former picker. A suspended thread can delay the ack by at
 /// most this time.
-const FORMER_PICKER_TIMEOUT: Duration = Duration::from_millis(100);
+const PICKER_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The endpoints of one service and the current picker, shared by its balancers.
 #[derive(Debug)]
@@ -174,16 +174,16 @@ impl ServiceChannel {
     }
 
     /// Whether new calls can go to this endpoint. It may come from an earlier view.
-    pub(crate) fn takes_requests(&self, endpoint: &Endpoint) -> bool {
+    pub(crate) fn accepts_requests(&self, endpoint: &Endpoint) -> bool {
         let is_same = |other: &Arc<Endpoint>| Arc::ptr_eq(&other.connection, &endpoint.connection);
         self.shared.picker.load().can_pick(&endpoint.group, is_same)
     }
 
     /// Waits until no new calls can go to this endpoint.
-    pub(crate) async fn until_withdrawn(&self, endpoint: &Endpoint) {
+    pub(crate) async fn wait_until_withdrawn(&self, endpoint: &Endpoint) {
         let mut version = self.shared.version.subscribe();
         // Fails only when the sender is dropped, but `self` owns it.
-        let _ = version.wait_for(|_| !self.takes_requests(endpoint)).await;
+        let _ = version.wait_for(|_| !self.accepts_requests(endpoint)).await;
     }
 
     /// Counts a call whose group cannot be reached. Call it once for each call, before its first
@@ -241,12 +241,12 @@ impl ServiceChannel {
                 // This future is created before the pick, so that it notices a stream that is
                 // freed between a failed pick and the wait.
                 let stream_freed = self.shared.context.stream_freed.notified();
-                let may_wait = wait_for_ready || self.shared.is_worth_waiting(request);
+                let can_wait = wait_for_ready || self.shared.should_wait(request);
                 if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity)
                 {
                     return Some(in_flight);
                 }
-                if !may_wait {
+                if !can_wait {
                     return None;
                 }
                 tokio::select! {
@@ -263,7 +263,7 @@ impl ServiceChannel {
         };
 
         self.check_running()?;
-        let in_flight = picked.ok_or_else(|| self.why_no_endpoint(request))?;
+        let in_flight = picked.ok_or_else(|| self.no_endpoint_error(request))?;
         waiting.found();
         Ok(in_flight)
     }
@@ -284,7 +284,7 @@ impl ServiceChannel {
     }
 
     /// The error of a call that found no endpoint.
-    fn why_no_endpoint(&self, request: Option<&request::Parts>) -> Error {
+    fn no_endpoint_error(&self, request: Option<&request::Parts>) -> Error {
         let mut error = self.shared.no_instance(request);
 
         let reason = match *self.subscription.view_state().borrow() {
@@ -363,10 +363,10 @@ impl Shared {
         }
     }
 
-    fn is_worth_waiting(&self, request: Option<&request::Parts>) -> bool {
+    fn should_wait(&self, request: Option<&request::Parts>) -> bool {
         let picker = self.picker.load();
         let (picker, _) = picker.for_request(request);
-        picker.is_worth_waiting()
+        picker.should_wait()
     }
 
     fn no_instance(&self, request: Option<&request::Parts>) -> Error {
@@ -411,11 +411,11 @@ impl Worker {
                     Err(_) => break,
                 },
                 () = context.changed.notified() => Event::Connections,
-                () = context.suspicion.notified() => Event::Check,
+                () = context.outlier_check.notified() => Event::Check,
                 () = sleep_until(due.into()) => Event::Check,
             };
 
-            let began = Instant::now();
+            let started = Instant::now();
             match event {
                 Event::View => {
                     let newest = view_state.borrow_and_update().clone();
@@ -431,9 +431,9 @@ impl Worker {
             // The pause limits the CPU time of this task. Views need none, because the watch stream
             // pauses between them already.
             if event != Event::View
-                && let Some(pause) = pause_after(began)
+                && let Some(delay) = throttle_delay(started)
             {
-                sleep(pause).await;
+                sleep(delay).await;
             }
         }
 
@@ -466,7 +466,7 @@ impl Worker {
         // The ack promises that no call starts with the former picker, so it waits for its users.
         let replaced = self.swap_picker();
         let since = Instant::now();
-        while Arc::strong_count(&replaced) > 1 && since.elapsed() < FORMER_PICKER_TIMEOUT {
+        while Arc::strong_count(&replaced) > 1 && since.elapsed() < PICKER_RELEASE_TIMEOUT {
             sleep(Duration::from_millis(1)).await;
         }
         self.subscription.view_applied(newest.revision(), source);

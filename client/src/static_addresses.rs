@@ -22,15 +22,15 @@ pub(crate) struct StaticAddresses {
 }
 
 impl StaticAddresses {
-    /// Validates and logs the overrides. For each service, `in_code` takes precedence over the
+    /// Validates and logs the overrides. For each service, `explicit` takes precedence over the
     /// environment.
     pub(crate) fn new(
-        in_code: BTreeMap<String, String>,
+        explicit: BTreeMap<String, String>,
         credentials: Option<&Credentials>,
     ) -> Result<Self, Error> {
         let variable: Option<String> = setting(None, STATIC_ADDRESSES)?;
         let mut services = parse_variable(&variable.unwrap_or_default())?;
-        services.extend(in_code);
+        services.extend(explicit);
 
         let mut views = BTreeMap::new();
         for (service, addresses) in services {

@@ -10,4 +10,4 @@ mod shared;
 pub(crate) use disabled::*;
 #[cfg(feature = "_tls")]
 pub(crate) use enabled::*;
-pub(crate) use shared::{ConnectError, Proof};
+pub(crate) use shared::{ConnectError, PeerVerification};

@@ -59,7 +59,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 
 /// Messages and enums that the HTTP API also reads, in the same JSON.
-const READ: &[&str] = &[
+const DESERIALIZABLE: &[&str] = &[
     "CounterDirection",
     "CounterRule",
     "IfHeld",
@@ -76,7 +76,7 @@ pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
     for (package, _) in PACKAGES {
         builder = builder.type_attribute(format!(".{package}"), "#[derive(serde::Serialize)]");
     }
-    for name in READ {
+    for name in DESERIALIZABLE {
         let derive = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
         builder = builder.type_attribute(format!(".{PUBLIC}.{name}"), derive);
     }
@@ -151,8 +151,9 @@ impl Attributes {
                 }
                 None => format!("{name}.{}", field.name()),
             };
-            if READ.contains(&name) {
-                self.fields.push((path.clone(), for_reading(field)));
+            if DESERIALIZABLE.contains(&name) {
+                self.fields
+                    .push((path.clone(), deserialize_attribute(field)));
             }
             let attribute = attribute(&path, field);
             self.fields.push((path, attribute));
@@ -175,7 +176,7 @@ impl Attributes {
             "{name} starts with {first}, not with an _UNSPECIFIED value"
         );
         let mut unknown = r#"rename = "unknown""#.to_owned();
-        if READ.contains(&name) {
+        if DESERIALIZABLE.contains(&name) {
             unknown += ", skip_deserializing";
         }
         self.fields.push((format!("{name}.{first}"), unknown));
@@ -186,12 +187,12 @@ impl Attributes {
 pub(super) fn attribute(path: &str, field: &FieldDescriptorProto) -> String {
     match EXCEPTIONS.iter().find(|(field, _)| *field == path) {
         Some((_, attribute)) => (*attribute).to_owned(),
-        None => by_rule(field),
+        None => default_attribute(field),
     }
 }
 
 /// The attribute of a field that is no exception. Empty if it needs none.
-fn by_rule(field: &FieldDescriptorProto) -> String {
+fn default_attribute(field: &FieldDescriptorProto) -> String {
     let with = |function: &str| format!(r#"serialize_with = "crate::json::{function}""#);
     let name = field.name();
     let last_word = name.rsplit('_').next().unwrap_or(name);
@@ -210,8 +211,8 @@ fn by_rule(field: &FieldDescriptorProto) -> String {
     }
 }
 
-/// The attribute that reads what [`by_rule`] writes. Empty if the field needs none.
-fn for_reading(field: &FieldDescriptorProto) -> String {
+/// The attribute that reads what [`default_attribute`] writes. Empty if the field needs none.
+fn deserialize_attribute(field: &FieldDescriptorProto) -> String {
     let with = |function: &str| format!(r#"deserialize_with = "crate::json::{function}""#);
     match (field.r#type(), field.type_name()) {
         (Type::Enum, enumeration) => with(&format!("from_name::<{}, _>", rust_path(enumeration))),

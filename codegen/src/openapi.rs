@@ -22,12 +22,12 @@ pub(crate) fn description() -> Value {
     let source = crate::read("server/src/api/http/openapi.toml");
     let source: Value = toml::from_str(&source).expect("valid TOML");
     let mut paths = json!({});
-    for source_of_one in source["operation"].as_array().expect("operations") {
-        let route = source_of_one["route"].as_str().expect("a route");
+    for definition in source["operation"].as_array().expect("operations") {
+        let route = definition["route"].as_str().expect("a route");
         let (method, path) = route.split_once(' ').expect("a method and a path");
-        paths[path][method.to_lowercase()] = operation(path, source_of_one, &source);
+        paths[path][method.to_lowercase()] = operation(path, definition, &source);
     }
-    let mut all = schemas_of_messages();
+    let mut all = message_schemas();
     all.extend(object(&source["schemas"]));
     let mut used = Map::new();
     add_referenced(&paths, &all, &mut used);
@@ -99,7 +99,7 @@ fn add_referenced(value: &Value, all: &Map<String, Value>, used: &mut Map<String
     }
 }
 
-fn schemas_of_messages() -> Map<String, Value> {
+fn message_schemas() -> Map<String, Value> {
     let files = protox::compile(PROTO, [crate::root().join("proto")]).expect("valid .proto files");
     let public = files.file.iter().filter(|file| {
         json::PACKAGES
@@ -109,7 +109,7 @@ fn schemas_of_messages() -> Map<String, Value> {
     let mut schemas = Map::new();
     let mut flattened = Vec::new();
     for file in public {
-        let comments = Comments::of(file);
+        let comments = Comments::from_file(file);
         for (index, message) in (0..).zip(&file.message_type) {
             let schema = message_schema(message, &comments, index, &mut flattened);
             schemas.insert(message.name().to_owned(), schema);
@@ -230,7 +230,7 @@ fn object(value: &Value) -> Map<String, Value> {
 }
 
 impl Comments {
-    fn of(file: &FileDescriptorProto) -> Comments {
+    fn from_file(file: &FileDescriptorProto) -> Comments {
         let locations = file.source_code_info.iter().flat_map(|info| &info.location);
         let comments = locations.filter_map(|location| {
             let words = location.leading_comments.as_ref()?.split_whitespace();

@@ -77,8 +77,8 @@ fn field_rows(api: &Value, operation: &Value) -> String {
             Some(values) => Vec::from_iter(values.iter().map(text)).join(", "),
             None => text(&schema["type"]).to_owned(),
         };
-        let meaning = text(&schema["description"]);
-        writeln!(rows, "| `{name}` | {kind}{required} | {meaning} |").expect("written");
+        let description = text(&schema["description"]);
+        writeln!(rows, "| `{name}` | {kind}{required} | {description} |").expect("written");
     }
     rows
 }

@@ -66,7 +66,7 @@ fn compile(include: &str, protos: &[&str]) -> FileDescriptorSet {
     descriptors
 }
 
-fn generate(builder: Builder, descriptors: FileDescriptorSet, folder: &str) -> Files {
+fn generate(builder: Builder, descriptors: FileDescriptorSet, directory: &str) -> Files {
     let output = tempfile::tempdir().expect("a temporary directory");
     builder
         // With `Bytes`, views and log entries are shared instead of copied.
@@ -80,7 +80,7 @@ fn generate(builder: Builder, descriptors: FileDescriptorSet, folder: &str) -> F
         .map(|entry| {
             let entry = entry.expect("a generated file");
             let content = fs::read(entry.path()).expect("a generated file");
-            (Path::new(folder).join(entry.file_name()), content)
+            (Path::new(directory).join(entry.file_name()), content)
         })
         .collect()
 }

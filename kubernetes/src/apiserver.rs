@@ -12,9 +12,9 @@ use kube::{Client, Config};
 
 /// The duration of one watch request. The apiserver checks the rights only when a request begins.
 /// A watch without events also shows only by its end that the apiserver still answers.
-pub(crate) const WATCH_SECONDS: u32 = 15;
+pub(crate) const WATCH_TIMEOUT_SECONDS: u32 = 15;
 
-const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 5);
+const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS as u64 + 5);
 
 /// The time limit for a new connection, including its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

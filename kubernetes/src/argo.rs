@@ -7,7 +7,7 @@ mod action;
 mod events;
 mod execute;
 mod object;
-mod refusals;
+mod rejections;
 mod releases;
 mod rules;
 mod service_state;
@@ -26,11 +26,11 @@ use tokio::sync::watch;
 use trimtab_admin::AdminClient;
 use trimtab_proto::v1::Rollout;
 
-use crate::apiserver::events::{Event, REPEAT_AFTER};
-use crate::apiserver::{self, WATCH_SECONDS, describe};
+use crate::apiserver::events::{Event, REFRESH_INTERVAL};
+use crate::apiserver::{self, WATCH_TIMEOUT_SECONDS, describe};
 use crate::argo::action::Action;
 use crate::argo::object::{ArgoRollout, resource};
-use crate::argo::refusals::{Attempt, Refusals};
+use crate::argo::rejections::{Attempt, Rejections};
 use crate::argo::releases::Releases;
 use crate::argo::rules::Decision;
 use crate::argo::service_state::ServiceState;
@@ -53,13 +53,13 @@ pub(crate) struct Controller {
     /// The last message of each Event and when it was written, by UID and key. It only avoids
     /// repeated requests to the apiserver, so it may be lost.
     pub(crate) written_events: Mutex<HashMap<String, (String, Instant)>>,
-    pub(crate) refusals: Mutex<Refusals>,
+    pub(crate) rejections: Mutex<Rejections>,
 }
 
 impl Controller {
     /// Follows the Rollouts of a namespace. Never returns. Without Argo's CRD, it waits for that.
     pub(crate) async fn run(self: Arc<Self>, namespace: String) {
-        let config = watcher::Config::default().timeout(WATCH_SECONDS);
+        let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
         let reconcile = |argo: Arc<ArgoRollout>, this: Arc<Self>| async move {
             Ok::<_, Infallible>(Requeue::requeue(this.reconcile(&argo).await))
         };
@@ -105,7 +105,7 @@ impl Controller {
         events.extend(object::warnings(argo));
         self.write(argo, events).await;
 
-        if releases.pause.is_none() && service.has_all_requests(&releases.stable.group) {
+        if releases.pause.is_none() && service.has_all_traffic(&releases.stable.group) {
             IDLE_INTERVAL
         } else {
             BUSY_INTERVAL
@@ -126,15 +126,19 @@ impl Controller {
             rollout_version: argo.resource_version(),
             service_revision: service.status.revision,
         };
-        if !self.refusals.lock().is_due(&uid, &attempt, Instant::now()) {
+        if !self
+            .rejections
+            .lock()
+            .is_due(&uid, &attempt, Instant::now())
+        {
             return None;
         }
 
-        match self.act(argo, releases, service, action).await {
+        match self.execute(argo, releases, service, action).await {
             Ok(true) => events::after(action, releases, service),
             Ok(false) => None,
             Err(error) => {
-                self.refusals.lock().record(uid, attempt, Instant::now());
+                self.rejections.lock().record(uid, attempt, Instant::now());
                 let message = format!("Cannot {action} yet: {error}");
                 Some(Event::warning("Blocked", message))
             }
@@ -180,7 +184,7 @@ impl Controller {
             rollouts: list.rollouts,
             route_age: Duration::ZERO,
         };
-        if releases.pause.is_some() && service.has_all_requests(&releases.new.group) {
+        if releases.pause.is_some() && service.has_all_traffic(&releases.new.group) {
             let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
             let changed = history.changes.iter().find(|change| change.after.is_some());
             let age =
@@ -195,7 +199,7 @@ impl Controller {
     async fn write(&self, argo: &ArgoRollout, events: Vec<Event>) {
         self.written_events
             .lock()
-            .retain(|_, (_, at)| at.elapsed() < REPEAT_AFTER);
+            .retain(|_, (_, at)| at.elapsed() < REFRESH_INTERVAL);
 
         for event in events {
             let key = format!("{}.{}", argo.uid().unwrap_or_default(), event.key);

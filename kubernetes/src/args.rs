@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Parser};
 use trimtab_client::registry::DEFAULT_ENDPOINT;
-use trimtab_tls::credentials::TLS_VARIABLE;
+use trimtab_tls::credentials::TLS_ENV_VAR;
 
 use crate::logging::LogFormat;
 use crate::pod::settings::{NAME_RULE, is_name};
@@ -13,7 +13,7 @@ use crate::pod::settings::{NAME_RULE, is_name};
 /// The id of the flag `--man`.
 pub(crate) const MAN: &str = "man";
 
-const DETAILS: &str = "\
+const AFTER_HELP: &str = "\
 Labels of a Pod:
   trimtab/service      The service. Pods without this label are ignored
   trimtab/group        The release [default: main]
@@ -45,7 +45,7 @@ Example:
 #[derive(Debug, Parser)]
 #[command(
     version,
-    after_help = DETAILS,
+    after_help = AFTER_HELP,
     max_term_width = 100,
     arg = Arg::new(MAN).long(MAN).action(ArgAction::SetTrue).exclusive(true).hide(true)
 )]
@@ -83,7 +83,7 @@ pub(crate) struct Args {
     pub(crate) endpoints: String,
 
     /// Directory with tls.crt, tls.key and ca.crt, of the role source/NAME
-    #[arg(long, env = TLS_VARIABLE, hide_env_values = true, value_name = "DIR")]
+    #[arg(long, env = TLS_ENV_VAR, hide_env_values = true, value_name = "DIR")]
     pub(crate) tls: Option<PathBuf>,
 
     /// Judge the releases of Argo Rollouts. Each template of a Rollout is then a group. The

@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use trimtab_proto::pod_metadata::BYPASS_KEY;
 use trimtab_proto::v1::SourceInstance;
 
-use crate::pod::{PodRef, Running, Summary, Warning};
+use crate::pod::{PodRef, PodSummary, RunningPod, Warning};
 use crate::service::Service;
 
 /// The instances of one service, the oldest first.
@@ -38,8 +38,8 @@ pub(crate) struct Member {
 #[derive(Debug)]
 pub(crate) enum Update {
     /// All Pods.
-    Listed(Vec<Summary>),
-    Changed(Box<Summary>),
+    Listed(Vec<PodSummary>),
+    Changed(Box<PodSummary>),
     /// The Pod with this name was deleted.
     Deleted(String),
     /// The Pods are not known until the next list.
@@ -61,7 +61,7 @@ pub(crate) struct Inventory {
 #[derive(Debug, Default)]
 struct Namespace {
     /// The labelled Pods, by name.
-    pods: BTreeMap<String, Summary>,
+    pods: BTreeMap<String, PodSummary>,
     services: Vec<Service>,
     /// Why the Pods are not known, or an empty text. It is `None` until the first list has ended.
     problem: Option<String>,
@@ -89,7 +89,7 @@ impl Inventory {
             return;
         };
 
-        let by_name = |mut summary: Summary| {
+        let by_name = |mut summary: PodSummary| {
             if self.groups_by_template
                 && let Some(running) = &mut summary.running
             {
@@ -107,9 +107,9 @@ impl Inventory {
             Update::Deleted(name) => {
                 pods.remove(&name);
             }
-            Update::Failed(why) => {
+            Update::Failed(reason) => {
                 pods.clear();
-                *problem = Some(why);
+                *problem = Some(reason);
             }
             Update::Services(listed) => *services = listed,
         }
@@ -119,7 +119,7 @@ impl Inventory {
         self.namespaces.keys().map(String::as_str)
     }
 
-    fn pods(&self) -> impl Iterator<Item = &Summary> {
+    fn pods(&self) -> impl Iterator<Item = &PodSummary> {
         self.namespaces
             .values()
             .flat_map(|namespace| namespace.pods.values())
@@ -155,24 +155,24 @@ impl Inventory {
     }
 
     pub(crate) fn warnings(&self) -> impl Iterator<Item = (&PodRef, Warning)> {
-        let about_settings = self.pods().flat_map(|summary| {
+        let settings_warnings = self.pods().flat_map(|summary| {
             summary
                 .warnings
                 .iter()
                 .map(|warning| (&summary.pod, warning.clone()))
         });
-        let about_routing = self
+        let routing_warnings = self
             .namespaces
             .values()
             .flat_map(|namespace| findings::warnings(&namespace.running(), &namespace.services));
-        about_settings.chain(about_routing)
+        settings_warnings.chain(routing_warnings)
     }
 
     /// Builds the sets. A set that has not changed since the last call is the same allocation.
-    /// `zone_of` returns `None` for a Node that was not read yet.
+    /// `node_zone` returns `None` for a Node that was not read yet.
     pub(crate) fn sets<'z>(
         &mut self,
-        zone_of: impl Fn(&str) -> Option<&'z str>,
+        node_zone: impl Fn(&str) -> Option<&'z str>,
         now: Timestamp,
     ) -> Sets {
         if let Some(problem) = self.problem() {
@@ -196,7 +196,7 @@ impl Inventory {
         for (pod, running) in running {
             // The zone is `None` while the Pod's Node is not read yet. The registry must then keep
             // the attributes that it has, or the instance would lose its zone.
-            let zone = running.node.as_deref().map_or(Some(""), &zone_of);
+            let zone = running.node.as_deref().map_or(Some(""), &node_zone);
             let mut instance = running.instance(zone.unwrap_or_default(), now);
             instance.keep_attributes |= zone.is_none();
             if let (Some(instance), Some(service)) = (&mut instance.instance, bypasses.get(pod)) {
@@ -232,7 +232,7 @@ impl Inventory {
 }
 
 impl Namespace {
-    fn running(&self) -> Vec<(&PodRef, &Running)> {
+    fn running(&self) -> Vec<(&PodRef, &RunningPod)> {
         self.pods
             .values()
             .filter_map(|summary| Some((&summary.pod, summary.running.as_ref()?)))
@@ -247,8 +247,8 @@ mod tests {
     use super::*;
     use crate::pod::tests::{pod_with, time};
 
-    fn summary(namespace: &str, name: &str, created: i64) -> Summary {
-        Summary::from_pod(&pod_with(json!({ "metadata": {
+    fn summary(namespace: &str, name: &str, created: i64) -> PodSummary {
+        PodSummary::from_pod(&pod_with(json!({ "metadata": {
             "namespace": namespace, "name": name, "creationTimestamp": time(created),
         } })))
     }

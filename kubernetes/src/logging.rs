@@ -9,10 +9,10 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
 /// The `kube` crates log each failed attempt. The sync logs each problem once.
-const LIBRARIES: &str = "kube=off,h2=error";
+const LIBRARY_DIRECTIVES: &str = "kube=off,h2=error";
 
 /// The filter if TRIMTAB_LOG is not set.
-const DEFAULT: &str = "warn,trimtab_kubernetes=info,trimtab_tls=info";
+const DEFAULT_DIRECTIVES: &str = "warn,trimtab_kubernetes=info,trimtab_tls=info";
 
 /// The form of log lines.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -23,21 +23,25 @@ pub(crate) enum LogFormat {
 
 /// Starts to write the log lines that TRIMTAB_LOG selects.
 pub(crate) fn start(format: LogFormat) -> Result<(), String> {
-    let given = std::env::var("TRIMTAB_LOG").unwrap_or_default();
-    let directives = if given.is_empty() { DEFAULT } else { &given };
-    let filter = format!("{LIBRARIES},{directives}")
+    let from_env = std::env::var("TRIMTAB_LOG").unwrap_or_default();
+    let directives = if from_env.is_empty() {
+        DEFAULT_DIRECTIVES
+    } else {
+        &from_env
+    };
+    let filter = format!("{LIBRARY_DIRECTIVES},{directives}")
         .parse::<Targets>()
         .map_err(|error| format!("TRIMTAB_LOG is {directives:?}: {error}"))?;
 
-    let coloured = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let lines = fmt::layer().with_writer(io::stderr).with_ansi(coloured);
-    let lines = match format {
-        LogFormat::Text => lines.boxed(),
-        LogFormat::Json => lines.json().boxed(),
+    let use_color = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let layer = fmt::layer().with_writer(io::stderr).with_ansi(use_color);
+    let layer = match format {
+        LogFormat::Text => layer.boxed(),
+        LogFormat::Json => layer.json().boxed(),
     };
 
     tracing_subscriber::registry()
-        .with(lines.with_filter(filter))
+        .with(layer.with_filter(filter))
         .init();
     Ok(())
 }

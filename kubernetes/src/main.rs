@@ -8,18 +8,18 @@
 //!
 //! `argo` also reads the inventory. It makes the routes follow the Rollouts of Argo.
 //!
-//! `pod`, `inventory`, `session` and `known` do no I/O. The other modules run as separate tasks and
+//! `pod`, `inventory`, `session` and `route_cache` do no I/O. The other modules run as separate tasks and
 //! share only their newest values. So a slow apiserver delays no heartbeat.
 
 mod apiserver;
 mod argo;
 mod args;
 mod inventory;
-mod known;
 mod logging;
 mod pod;
 mod probe;
 mod registry;
+mod route_cache;
 mod service;
 mod session;
 
@@ -67,7 +67,7 @@ fn start() -> Result<(), Box<dyn Error>> {
 }
 
 async fn run(args: Args) -> Result<(), Box<dyn Error>> {
-    let asked_to_stop = trimtab_client::shutdown_signal()?;
+    let shutdown = trimtab_client::shutdown_signal()?;
     let registry = Registry::new(&args)?;
     let client = apiserver::client().await?;
     tracing::info!(
@@ -79,12 +79,12 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
 
     let mut inventory = Inventory::new(args.namespaces.clone());
     inventory.groups_by_template = args.argo_rollouts;
-    let (sets, newest_sets) = watch::channel(Err(inventory.problem().unwrap_or_default()));
+    let (sets, latest_sets) = watch::channel(Err(inventory.problem().unwrap_or_default()));
 
     let mut tasks = JoinSet::new();
-    let [warnings, gates, refusals] = std::array::from_fn(|_| {
-        let (sender, wanted) = watch::channel(Default::default());
-        tasks.spawn(apiserver::writes::write_each(client.clone(), wanted));
+    let [warnings, gates, rejections] = std::array::from_fn(|_| {
+        let (sender, desired) = watch::channel(Default::default());
+        tasks.spawn(apiserver::writes::reconcile(client.clone(), desired));
         sender
     });
 
@@ -93,22 +93,22 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
             client: client.clone(),
             admin: registry.admin(),
             source: args.source,
-            sets: newest_sets.clone(),
+            sets: latest_sets.clone(),
             is_active: registry.is_active.subscribe(),
             written_events: Default::default(),
-            refusals: Default::default(),
+            rejections: Default::default(),
         });
         for namespace in args.namespaces {
             tasks.spawn(Arc::clone(&controller).run(namespace));
         }
     }
 
-    tasks.spawn(apiserver::watch::follow(client, inventory, sets, warnings));
+    tasks.spawn(apiserver::watch::run(client, inventory, sets, warnings));
     let probe = probe::serve(args.health_probe_address, Arc::clone(&registry.accepted));
-    tasks.spawn(registry.sync(newest_sets, gates, refusals));
+    tasks.spawn(registry.sync(latest_sets, gates, rejections));
 
     tokio::select! {
-        () = asked_to_stop => {
+        () = shutdown => {
             tracing::info!("stopping; the instances stay registered");
             Ok(())
         }

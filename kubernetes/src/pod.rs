@@ -14,7 +14,7 @@ use kube::ResourceExt;
 use trimtab_proto::pod_metadata::{PROBLEM_KEY, TEMPLATE_KEY};
 use trimtab_proto::v1::{Instance, ProcessExit, SourceInstance};
 
-use crate::pod::health::{GATE, Health};
+use crate::pod::health::{Health, READINESS_GATE};
 use crate::pod::object::{Container, Pod};
 use crate::pod::settings::Settings;
 
@@ -52,17 +52,17 @@ pub(crate) struct Warning {
 
 /// The part of a Pod that the sync keeps.
 #[derive(Debug)]
-pub(crate) struct Summary {
+pub(crate) struct PodSummary {
     pub(crate) pod: PodRef,
     pub(crate) warnings: Vec<Warning>,
     /// The instance of the Pod. `None` if the Pod has no address, has ended, names no valid
     /// service, or belongs to a Job.
-    pub(crate) running: Option<Running>,
+    pub(crate) running: Option<RunningPod>,
 }
 
 /// A Pod that is an instance.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningPod {
     pub(crate) service: String,
     pub(crate) created: Option<Timestamp>,
     pub(crate) node: Option<String>,
@@ -70,7 +70,7 @@ pub(crate) struct Running {
     /// The port for callers. It is 0 if the settings of the Pod are invalid.
     pub(crate) port: u16,
     pub(crate) port_name: Option<String>,
-    /// Whether the Pod has the gate [`GATE`], and the gate is not open.
+    /// Whether the Pod has the gate [`READINESS_GATE`], and the gate is not open.
     pub(crate) is_gate_closed: bool,
     health: Health,
     /// The instance without its zone and status, which can change without an update of the Pod.
@@ -83,7 +83,7 @@ impl fmt::Display for PodRef {
     }
 }
 
-impl Summary {
+impl PodSummary {
     pub(crate) fn from_pod(pod: &Pod) -> Self {
         let reference = PodRef {
             namespace: pod.namespace().unwrap_or_default(),
@@ -96,12 +96,15 @@ impl Summary {
             .iter()
             .any(|owner| owner.kind == "Job");
         let (running, warnings) = match Settings::from_pod(pod) {
-            _ if health::has_ended(pod) => (None, Vec::new()),
+            _ if health::has_terminated(pod) => (None, Vec::new()),
             _ if is_job => (None, vec![owned_by_job()]),
-            Ok(settings) => (Running::from_pod(pod, &reference, settings), advice(pod)),
+            Ok(settings) => (
+                RunningPod::from_pod(pod, &reference, settings),
+                spec_warnings(pod),
+            ),
             Err(warning) => (
                 Settings::unknown(pod)
-                    .and_then(|settings| Running::from_pod(pod, &reference, settings)),
+                    .and_then(|settings| RunningPod::from_pod(pod, &reference, settings)),
                 vec![warning],
             ),
         };
@@ -114,7 +117,7 @@ impl Summary {
     }
 }
 
-impl Running {
+impl RunningPod {
     /// Returns `None` if the Pod has no valid address.
     fn from_pod(pod: &Pod, reference: &PodRef, mut settings: Settings) -> Option<Self> {
         let ip: IpAddr = pod.status.pod_ip.parse().ok()?;
@@ -123,7 +126,10 @@ impl Running {
             .iter()
             .find_map(|label| pod.labels().get(*label))
             .cloned();
-        for (key, value) in [(TEMPLATE_KEY, template), (PROBLEM_KEY, problem(pod))] {
+        for (key, value) in [
+            (TEMPLATE_KEY, template),
+            (PROBLEM_KEY, container_error(pod)),
+        ] {
             if let Some(value) = value {
                 settings.metadata.insert(key.to_owned(), value);
             }
@@ -144,7 +150,7 @@ impl Running {
             labels: pod.labels().clone(),
             port: settings.port,
             port_name: settings::port_name(pod, settings.port),
-            is_gate_closed: health::has_gate(pod) && !health::is_true(pod, GATE),
+            is_gate_closed: health::has_gate(pod) && !health::is_true(pod, READINESS_GATE),
             health: Health::from_pod(pod),
             instance: SourceInstance {
                 instance: Some(instance),
@@ -152,7 +158,7 @@ impl Running {
                 workload: workload(pod).unwrap_or_else(|| format!("pod/{}", reference.name)),
                 tls: settings.serves_tls,
                 last_exit: last_exit(pod),
-                reason: health::reason(pod, problem(pod)),
+                reason: health::reason(pod, container_error(pod)),
                 keep_attributes: settings.port == 0,
             },
         })
@@ -200,7 +206,7 @@ impl Running {
 
 /// Why a container waits, and why it has ended last. Reasons that each start or exit has are left
 /// out.
-fn problem(pod: &Pod) -> Option<String> {
+fn container_error(pod: &Pod) -> Option<String> {
     const ROUTINE_REASONS: [&str; 5] = [
         "",
         "ContainerCreating",
@@ -208,7 +214,7 @@ fn problem(pod: &Pod) -> Option<String> {
         "Completed",
         "Error",
     ];
-    let is_worth_showing = |reason: &&str| {
+    let is_notable = |reason: &&str| {
         !ROUTINE_REASONS.contains(reason)
             && reason.len() <= 32
             && reason.bytes().all(|byte| byte.is_ascii_alphanumeric())
@@ -223,7 +229,7 @@ fn problem(pod: &Pod) -> Option<String> {
         let mut reasons: Vec<&str> = reasons
             .into_iter()
             .map(String::as_str)
-            .filter(is_worth_showing)
+            .filter(is_notable)
             .collect();
         reasons.dedup();
         (!reasons.is_empty()).then(|| reasons.join(" after "))
@@ -233,10 +239,10 @@ fn problem(pod: &Pod) -> Option<String> {
 /// The last end of any container of the Pod.
 fn last_exit(pod: &Pod) -> Option<ProcessExit> {
     let containers = pod.status.container_statuses.iter();
-    let ends =
+    let terminations =
         containers.flat_map(|status| [&status.state.terminated, &status.last_state.terminated]);
-    let (at, code) = ends
-        .filter_map(|end| Some((end.finished_at.0?, end.exit_code)))
+    let (at, code) = terminations
+        .filter_map(|termination| Some((termination.finished_at.0?, termination.exit_code)))
         .max()?;
     Some(ProcessExit {
         at: Some(SystemTime::from(at).into()),
@@ -289,14 +295,14 @@ fn owned_by_job() -> Warning {
 }
 
 /// What the Pod lacks for a rolling update without failed calls.
-fn advice(pod: &Pod) -> Vec<Warning> {
+fn spec_warnings(pod: &Pod) -> Vec<Warning> {
     let mut warnings = Vec::new();
     if !health::has_gate(pod) {
         warnings.push(Warning {
             reason: "NoReadinessGate",
             message: format!(
                 "A rolling update can stop the old Pods before Trimtab knows the new ones. Add to \
-                 the Pod's spec: readinessGates: [{{conditionType: {GATE}}}]"
+                 the Pod's spec: readinessGates: [{{conditionType: {READINESS_GATE}}}]"
             ),
         });
     }

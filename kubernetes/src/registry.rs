@@ -15,18 +15,18 @@ use trimtab_proto::v1::sync_response::Response;
 use trimtab_tls::Credentials;
 use trimtab_tls::credentials::GRACE_MAX;
 
-use crate::apiserver::writes::{Wanted, Write};
+use crate::apiserver::writes::{DesiredWrites, Write};
 use crate::args::Args;
 use crate::inventory::Sets;
-use crate::known::Known;
 use crate::pod::Warning;
+use crate::route_cache::RouteCache;
 use crate::session::{Outcome, Session, UnexpectedResponse};
 
 /// A replica that sends nothing for this time is left.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The minimum time between the starts of two searches for the leader.
-const OPEN_INTERVAL: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The minimum time between two log lines about a registry that is away.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ pub(crate) struct Registry {
     replicas: Replicas,
     credentials: Option<Credentials>,
     open: SyncOpen,
-    known: Known,
+    route_cache: RouteCache,
     /// Notified when the leader accepts a stream.
     pub(crate) accepted: Arc<Notify>,
     /// Whether this process is the active one of its source.
@@ -56,8 +56,8 @@ struct Stream {
 
 /// The writes that follow from the responses on the current stream, by service.
 struct Writes {
-    gates: watch::Sender<Wanted>,
-    refusals: watch::Sender<Wanted>,
+    gates: watch::Sender<DesiredWrites>,
+    rejections: watch::Sender<DesiredWrites>,
 }
 
 impl Registry {
@@ -71,11 +71,11 @@ impl Registry {
                 source: args.source.clone(),
                 process: host_name(),
             },
-            known: Known::default(),
+            route_cache: RouteCache::default(),
             accepted: Arc::default(),
             is_active: watch::Sender::new(false),
         };
-        registry.use_newest_certificate();
+        registry.reload_certificate();
         Ok(registry)
     }
 
@@ -84,7 +84,7 @@ impl Registry {
     }
 
     /// Replaces all connections, because each keeps the certificate that it began with.
-    fn use_newest_certificate(&mut self) {
+    fn reload_certificate(&mut self) {
         if let Some(credentials) = &self.credentials {
             self.replicas = self.replicas.clone().with_tls(credentials);
         }
@@ -94,17 +94,17 @@ impl Registry {
     pub(crate) async fn sync(
         mut self,
         mut sets: watch::Receiver<Sets>,
-        gates: watch::Sender<Wanted>,
-        refusals: watch::Sender<Wanted>,
+        gates: watch::Sender<DesiredWrites>,
+        rejections: watch::Sender<DesiredWrites>,
     ) {
-        let writes = Writes { gates, refusals };
+        let writes = Writes { gates, rejections };
         let mut logged: Option<Instant> = None;
         loop {
             let started = Instant::now();
             let attempt = |channel| Stream::open(channel, self.open.clone(), sets.clone());
             let opening = self
                 .replicas
-                .open("Sync", Retry::ReadOnly, SILENCE_MAX, attempt);
+                .open("Sync", Retry::ReadOnly, RESPONSE_TIMEOUT, attempt);
             match opening.await {
                 Ok((stream, connection)) => {
                     logged = None;
@@ -122,12 +122,12 @@ impl Registry {
                         tracing::warn!("no stream to the registry, trying again: {error}");
                     }
                     if matches!(error, trimtab_client::Error::PermissionDenied(_)) {
-                        self.use_newest_certificate();
+                        self.reload_certificate();
                     }
                 }
             }
 
-            sleep_until((started + OPEN_INTERVAL).into()).await;
+            sleep_until((started + RECONNECT_INTERVAL).into()).await;
         }
     }
 
@@ -144,7 +144,7 @@ impl Registry {
             let now = Instant::now();
             if let Some(response) = response.take() {
                 last_response_at = now;
-                match stream.session.receive(response, &mut self.known, now) {
+                match stream.session.receive(response, &mut self.route_cache, now) {
                     Ok(outcome) => {
                         if let Outcome::Active(is_active) = outcome {
                             self.is_active.send_replace(is_active);
@@ -157,10 +157,10 @@ impl Registry {
 
             {
                 let sets = sets.borrow_and_update();
-                for request in stream.session.requests(&sets, &self.known, now) {
+                for request in stream.session.requests(&sets, &self.route_cache, now) {
                     stream.sync.send(request);
                 }
-                writes.keep_services_of(&sets);
+                writes.retain_services(&sets);
             }
 
             let heartbeat = stream.session.heartbeat_due().unwrap_or(now);
@@ -168,8 +168,8 @@ impl Registry {
                 // The timeout is checked first. After a pause of this process, the responses that
                 // wait are out of date, and must not be acted on.
                 biased;
-                () = sleep_until((last_response_at + SILENCE_MAX).into()) => {
-                    return format!("no response for {SILENCE_MAX:?}");
+                () = sleep_until((last_response_at + RESPONSE_TIMEOUT).into()) => {
+                    return format!("no response for {RESPONSE_TIMEOUT:?}");
                 }
                 message = stream.sync.next() => match message {
                     Ok(next) => response = next,
@@ -191,7 +191,7 @@ impl Stream {
     ) -> Result<tonic::Response<Self>, Status> {
         let mut session = Session::default();
         // A new session is not active, so this is only a heartbeat.
-        let requests = session.requests(&sets.borrow(), &Known::default(), Instant::now());
+        let requests = session.requests(&sets.borrow(), &RouteCache::default(), Instant::now());
 
         let mut sync = SyncStream::open(channel, open, requests).await?;
         let first = sync.next().await?;
@@ -215,9 +215,9 @@ impl Writes {
             Outcome::Committed {
                 service,
                 gates,
-                refused,
+                rejected,
             } => {
-                tracing::debug!(%service, refused = refused.len(), "committed");
+                tracing::debug!(%service, rejected = rejected.len(), "committed");
                 let warn = |(pod, reason)| {
                     let message = format!("Not registered: {reason}");
                     let reason = "RegistrationRejected";
@@ -228,14 +228,14 @@ impl Writes {
                     &service,
                     gates.into_iter().map(Write::OpenGate),
                 );
-                replace_writes(&self.refusals, &service, refused.into_iter().map(warn));
+                replace_writes(&self.rejections, &service, rejected.into_iter().map(warn));
             }
         }
     }
 
     /// Drops the writes of services that have no Pods any more. Such a service gets no more
     /// responses that could replace its writes.
-    fn keep_services_of(&self, sets: &Sets) {
+    fn retain_services(&self, sets: &Sets) {
         if let Ok(sets) = sets {
             self.retain(|service| sets.services.contains_key(service));
         }
@@ -246,27 +246,27 @@ impl Writes {
     }
 
     fn retain(&self, keep: impl Fn(&str) -> bool) {
-        for wanted in [&self.gates, &self.refusals] {
-            wanted.send_if_modified(|wanted| {
-                let before = wanted.len();
-                wanted.retain(|service, _| keep(service));
-                wanted.len() < before
+        for desired in [&self.gates, &self.rejections] {
+            desired.send_if_modified(|desired| {
+                let before = desired.len();
+                desired.retain(|service, _| keep(service));
+                desired.len() < before
             });
         }
     }
 }
 
 fn replace_writes(
-    wanted: &watch::Sender<Wanted>,
+    desired: &watch::Sender<DesiredWrites>,
     service: &str,
     writes: impl Iterator<Item = Write>,
 ) {
     let writes: Vec<Write> = writes.collect();
-    wanted.send_if_modified(|wanted| {
+    desired.send_if_modified(|desired| {
         if writes.is_empty() {
-            return wanted.remove(service).is_some();
+            return desired.remove(service).is_some();
         }
-        wanted.insert(service.to_owned(), writes);
+        desired.insert(service.to_owned(), writes);
         true
     });
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
 
-use crate::pod::Running;
+use crate::pod::RunningPod;
 
 /// With the value `true`, the Service causes no Event and no alarm.
 const ALLOW_BYPASS: &str = "trimtab/allow-bypass";
@@ -47,7 +47,7 @@ impl Service {
 
     /// Whether the Service sends calls to the registered port of a Pod of its namespace, and has no
     /// annotation that says that this is intended.
-    pub(crate) fn reaches(&self, pod: &Running) -> bool {
+    pub(crate) fn reaches(&self, pod: &RunningPod) -> bool {
         let Spec { selector, ports } = &self.spec;
         let is_registered = |port: &ServicePort| match &port.target_port {
             Some(IntOrString::String(name)) => pod.port_name.as_ref() == Some(name),

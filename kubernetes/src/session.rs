@@ -11,18 +11,18 @@ use trimtab_proto::v1::{
 };
 
 use crate::inventory::{Set, Sets, Snapshot};
-use crate::known::Known;
 use crate::pod::PodRef;
+use crate::route_cache::RouteCache;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time after which a set with refused instances is sent again. It is short, because an
 /// operator can allow these instances at any time.
-const REPEAT_REFUSED: Duration = Duration::from_secs(5);
+const REJECTED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The time after which an unchanged set is sent again. That restores instances that an operator
 /// has removed while the source runs.
-const REPEAT_ALL: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// No set is sent while this many requests have no response, because the next heartbeat would have
 /// to wait behind all of them.
@@ -46,7 +46,7 @@ pub(crate) struct Session {
 #[derive(Debug)]
 struct Sent<T> {
     value: T,
-    repeat_at: Instant,
+    resend_at: Instant,
 }
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ pub(crate) enum Outcome {
         /// The Pods whose gates may open.
         gates: Vec<PodRef>,
         /// The Pods that the registry has refused, each with its reason.
-        refused: Vec<(PodRef, String)>,
+        rejected: Vec<(PodRef, String)>,
     },
 }
 
@@ -86,7 +86,12 @@ impl Session {
     }
 
     /// Returns the requests that are due, and counts them as sent.
-    pub(crate) fn requests(&mut self, sets: &Sets, known: &Known, now: Instant) -> Vec<Request> {
+    pub(crate) fn requests(
+        &mut self,
+        sets: &Sets,
+        route_cache: &RouteCache,
+        now: Instant,
+    ) -> Vec<Request> {
         let mut requests = Vec::new();
         requests.extend(self.next_heartbeat(sets, now));
 
@@ -95,7 +100,7 @@ impl Session {
         {
             self.sets.retain(|service, _| sets.contains_key(service));
             for (service, set) in self.due_sets(sets, now) {
-                requests.push(self.send_set(service, set, known, now));
+                requests.push(self.send_set(service, set, route_cache, now));
             }
             requests.extend(self.next_services(sets, now));
         }
@@ -108,10 +113,10 @@ impl Session {
             problem: sets
                 .as_ref()
                 .err()
-                .map_or("", |problem| shortened(problem))
+                .map_or("", |problem| truncate(problem))
                 .to_owned(),
             namespaces: namespaces
-                .map(|(name, problem)| (name.clone(), shortened(problem).to_owned()))
+                .map(|(name, problem)| (name.clone(), truncate(problem).to_owned()))
                 .collect(),
         };
 
@@ -146,9 +151,9 @@ impl Session {
         for (service, set) in sets {
             let sent = self.sets.get(service);
             let is_same = sent.is_some_and(|sent| Arc::ptr_eq(&sent.value, set));
-            let repeat_at = sent.map(|sent| sent.repeat_at);
-            if (!is_same || repeat_at <= Some(now)) && !self.is_in_flight(service) {
-                due.push(((is_same, repeat_at), (service, set)));
+            let resend_at = sent.map(|sent| sent.resend_at);
+            if (!is_same || resend_at <= Some(now)) && !self.is_in_flight(service) {
+                due.push(((is_same, resend_at), (service, set)));
             }
         }
 
@@ -162,10 +167,16 @@ impl Session {
         requests.any(|request| matches!(request, InFlight::Set { service, .. } if service == name))
     }
 
-    fn send_set(&mut self, service: &str, set: &Set, known: &Known, now: Instant) -> Request {
+    fn send_set(
+        &mut self,
+        service: &str,
+        set: &Set,
+        route_cache: &RouteCache,
+        now: Instant,
+    ) -> Request {
         let sent = Sent {
             value: Arc::clone(set),
-            repeat_at: now + REPEAT_ALL,
+            resend_at: now + RESYNC_INTERVAL,
         };
         self.sets.insert(service.to_owned(), sent);
         self.in_flight.push_back(InFlight::Set {
@@ -176,7 +187,7 @@ impl Session {
         Request::Instances(ServiceInstances {
             service: service.to_owned(),
             instances: set.iter().map(|member| member.instance.clone()).collect(),
-            known: known.report(service, now),
+            known: route_cache.report(service, now),
         })
     }
 
@@ -184,7 +195,7 @@ impl Session {
     /// instances of a service that has no Pod any more.
     fn next_services(&mut self, sets: &BTreeMap<String, Set>, now: Instant) -> Option<Request> {
         let last = self.services.as_ref();
-        let is_same = last.is_some_and(|last| now < last.repeat_at && sets.keys().eq(&last.value));
+        let is_same = last.is_some_and(|last| now < last.resend_at && sets.keys().eq(&last.value));
         let has_unsent_sets = self.sets.len() < sets.len();
         if is_same || has_unsent_sets || self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
@@ -193,7 +204,7 @@ impl Session {
         let services: Vec<String> = sets.keys().cloned().collect();
         self.services = Some(Sent {
             value: services.clone(),
-            repeat_at: now + REPEAT_ALL,
+            resend_at: now + RESYNC_INTERVAL,
         });
         self.in_flight.push_back(InFlight::State);
         Some(Request::Services(SourceServices { services }))
@@ -202,23 +213,23 @@ impl Session {
     pub(crate) fn receive(
         &mut self,
         response: Response,
-        known: &mut Known,
+        route_cache: &mut RouteCache,
         now: Instant,
     ) -> Result<Outcome, UnexpectedResponse> {
         if let Response::Known(message) = response {
-            known.store(message, now);
+            route_cache.store(message, now);
             return Ok(Outcome::Nothing);
         }
 
         match (self.in_flight.pop_front(), response) {
             (Some(InFlight::State), Response::State(state)) => {
-                known.set_cluster(state.cluster_id, now);
+                route_cache.set_cluster(state.cluster_id, now);
                 Ok(self.set_state(state))
             }
             (Some(InFlight::Set { service, set }), Response::Result(result))
                 if result.service == service =>
             {
-                Ok(self.committed(&set, result, known, now))
+                Ok(self.handle_result(&set, result, route_cache, now))
             }
             _ => Err(UnexpectedResponse),
         }
@@ -239,11 +250,11 @@ impl Session {
 
     /// Handles the registry's result for a set: finds the Pods whose gates may open, and the Pods
     /// that were refused.
-    fn committed(
+    fn handle_result(
         &mut self,
         set: &Set,
         result: SyncResult,
-        known: &mut Known,
+        route_cache: &mut RouteCache,
         now: Instant,
     ) -> Outcome {
         let service = result.service;
@@ -251,11 +262,11 @@ impl Session {
         let mut reasons: HashMap<_, _> = result
             .rejected
             .into_iter()
-            .map(|refusal| (refusal.instance_id, refusal.reason))
+            .map(|rejection| (rejection.instance_id, rejection.reason))
             .collect();
 
         let mut gates = Vec::new();
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         for member in set.iter() {
             let Some(instance) = &member.instance.instance else {
                 continue;
@@ -264,7 +275,7 @@ impl Session {
                 // A Pod with `keep_attributes` waits for its zone, or already has an Event about
                 // its settings.
                 if !member.instance.keep_attributes {
-                    refused.push((member.pod.clone(), reason));
+                    rejected.push((member.pod.clone(), reason));
                 }
             } else if member.is_gate_closed && instance.status() == InstanceStatus::Ready {
                 // The gate waits until READY is committed, because an open gate lets Kubernetes
@@ -274,24 +285,24 @@ impl Session {
         }
 
         if is_accepted {
-            known.reported(&service);
+            route_cache.mark_reported(&service);
         }
-        if !refused.is_empty()
+        if !rejected.is_empty()
             && let Some(sent) = self.sets.get_mut(&service)
         {
-            sent.repeat_at = now + REPEAT_REFUSED;
+            sent.resend_at = now + REJECTED_RETRY_INTERVAL;
         }
 
         Outcome::Committed {
             service,
             gates,
-            refused,
+            rejected,
         }
     }
 }
 
 /// Cuts the text to at most [`PROBLEM_BYTES_MAX`] bytes, at a character boundary.
-fn shortened(problem: &str) -> &str {
+fn truncate(problem: &str) -> &str {
     let mut ends = (0..=PROBLEM_BYTES_MAX).rev();
     ends.find_map(|end| problem.get(..end)).unwrap_or(problem)
 }

@@ -86,7 +86,7 @@ impl ErrorDetails {
     }
 
     /// Reads the details of a status. They are empty if it has none, or they cannot be read.
-    pub fn of(status: &Status) -> Self {
+    pub fn from_status(status: &Status) -> Self {
         let info = status.get_details_error_info();
         let Some(mut info) = info.filter(|info| info.domain == DOMAIN) else {
             return Self::default();

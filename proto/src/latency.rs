@@ -15,12 +15,12 @@ pub const BOUNDS_US: [u64; BUCKETS - 1] = bounds();
 const fn bounds() -> [u64; BUCKETS - 1] {
     let mut bounds = [100; BUCKETS - 1];
     bounds[1] = 122;
-    let mut at = 2;
-    while at < bounds.len() {
+    let mut index = 2;
+    while index < bounds.len() {
         // Each bound is 1.5 times the bound two places before. That gives the factor 1.22 between
         // neighbours, which is the square root of 1.5, without floating-point numbers.
-        bounds[at] = bounds[at - 2] * 3 / 2;
-        at += 1;
+        bounds[index] = bounds[index - 2] * 3 / 2;
+        index += 1;
     }
     bounds
 }
@@ -108,13 +108,13 @@ impl Latencies {
 
         let rank = share.clamp(0.0, 1.0) * requests as f64;
         let mut below = 0.0;
-        for (at, count) in self.0.iter().enumerate() {
+        for (index, count) in self.0.iter().enumerate() {
             let count = f64::from(*count);
-            let Some(end) = BOUNDS_US.get(at) else {
+            let Some(end) = BOUNDS_US.get(index) else {
                 break;
             };
             if count > 0.0 && below + count >= rank {
-                let start = at.checked_sub(1).map_or(0, |before| BOUNDS_US[before]);
+                let start = index.checked_sub(1).map_or(0, |before| BOUNDS_US[before]);
                 let within = (rank - below) / count * (end - start) as f64;
                 return Some(Duration::from_micros(start + within as u64));
             }
@@ -141,9 +141,9 @@ mod tests {
         assert_eq!(bucket(Duration::from_micros(100)), 1);
         assert_eq!(bucket(ms(30_000)), BUCKETS - 1);
         assert_eq!(bucket(Duration::MAX), BUCKETS - 1);
-        for (at, bound) in BOUNDS_US.iter().enumerate() {
-            assert_eq!(bucket(Duration::from_micros(bound - 1)), at);
-            assert_eq!(bucket(Duration::from_micros(*bound)), at + 1);
+        for (index, bound) in BOUNDS_US.iter().enumerate() {
+            assert_eq!(bucket(Duration::from_micros(bound - 1)), index);
+            assert_eq!(bucket(Duration::from_micros(*bound)), index + 1);
         }
     }
 

@@ -9,4 +9,4 @@ pub const PREFIX: &str = "link.";
 pub const NAMESPACE: &str = "remote";
 
 /// A change in one region waits so long at most for a link to confirm it.
-pub const CONFIRMS_WITHIN: Duration = Duration::from_secs(8);
+pub const CONFIRM_TIMEOUT: Duration = Duration::from_secs(8);

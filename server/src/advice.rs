@@ -22,7 +22,7 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
     let instance = target_or("ID");
     let namespace = target_or("SOURCE/NAMESPACE");
 
-    let (kind, words) = match verb {
+    let (kind, args) = match verb {
         Verb::Status => (ActionKind::ShowService, format!("status {name}")),
         Verb::ListServices => (ActionKind::Command, "services".to_owned()),
         Verb::ListInstances => (ActionKind::Command, format!("resolve {name}")),
@@ -85,10 +85,11 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
         Verb::RestoreIdentity => (ActionKind::Command, "auth restore IDENTITY".to_owned()),
         Verb::ClusterStatus => (ActionKind::Command, "cluster status".to_owned()),
     };
-    let line = format!("trimtab {words}");
+    let line = format!("trimtab {args}");
 
-    let lacks_name = service.is_empty() || target.is_empty() && kind != ActionKind::ShowService;
-    if kind == ActionKind::Command || lacks_name {
+    let has_placeholder =
+        service.is_empty() || target.is_empty() && kind != ActionKind::ShowService;
+    if kind == ActionKind::Command || has_placeholder {
         return command(line);
     }
     Action {
@@ -109,14 +110,14 @@ pub(crate) fn command(line: String) -> Action {
 }
 
 pub(crate) fn actions(notice: &Notice) -> Vec<Action> {
-    notice.next_steps.iter().map(action_of_step).collect()
+    notice.next_steps.iter().map(step_action).collect()
 }
 
 /// The text of a notice, and a sentence with the command line of each next step.
 pub(crate) fn text(notice: &Notice) -> String {
     let mut text = notice.text.clone();
     for step in &notice.next_steps {
-        text += &format!(". {}: `{}`", step.purpose, action_of_step(step));
+        text += &format!(". {}: `{}`", step.purpose, step_action(step));
     }
     text
 }
@@ -129,7 +130,7 @@ pub(crate) fn warnings(
     notices.iter().map(text).chain(others).collect()
 }
 
-fn action_of_step(step: &NextStep) -> Action {
+fn step_action(step: &NextStep) -> Action {
     action(step.verb, &step.service, &step.target)
 }
 
@@ -143,7 +144,10 @@ mod tests {
         assert_eq!(complete.kind(), ActionKind::Rollback);
         assert_eq!(complete.command, "trimtab rollback cart v2");
 
-        let open = action(Verb::Rollback, "cart", "");
-        assert_eq!(open, command("trimtab rollback cart GROUP".to_owned()));
+        let incomplete = action(Verb::Rollback, "cart", "");
+        assert_eq!(
+            incomplete,
+            command("trimtab rollback cart GROUP".to_owned())
+        );
     }
 }

@@ -18,7 +18,7 @@ pub(crate) mod methods;
 
 /// The handles of all parts. Only the servers have them all, because a request can reach any part.
 #[derive(Clone, Debug)]
-pub(crate) struct Parts {
+pub(crate) struct Components {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) instances: Arc<Instances>,
@@ -27,7 +27,7 @@ pub(crate) struct Parts {
     pub(crate) operations: Arc<Operations>,
 }
 
-impl Parts {
+impl Components {
     pub(crate) fn writer<'a>(&'a self, client: &'a ClientConnection) -> InstanceWriter<'a> {
         InstanceWriter {
             cluster: &self.cluster,

@@ -26,7 +26,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::state::Registry;
 
 use self::line::Line;
-use self::requests::{Added, InstanceLines, RepeatedRequests};
+use self::requests::{AddOutcome, InstanceLineLimiter, RequestAggregator};
 use crate::tasks::TaskFailures;
 
 mod line;
@@ -38,7 +38,7 @@ pub(crate) use self::requests::ClientRequest;
 const QUEUE_MAX: usize = 100_000;
 
 /// Maximum size of the lines that wait for a file that cannot be written.
-const UNWRITTEN_BYTES_MAX: usize = 8 << 20;
+const BUFFER_BYTES_MAX: usize = 8 << 20;
 
 /// Size of the lines that are written at once, in bytes. One change can add 2 MB.
 const WRITE_BYTES: usize = 1 << 20;
@@ -76,7 +76,7 @@ struct Shared {
     /// Lines that were dropped since the start.
     dropped_total: AtomicU64,
     /// Since when the thread waits for the file.
-    waits_since: Mutex<Option<Instant>>,
+    io_started_at: Mutex<Option<Instant>>,
     /// Why the file cannot be written.
     problem: Mutex<Option<String>>,
 }
@@ -127,21 +127,21 @@ impl Audit {
             queued: AtomicUsize::new(0),
             dropped: AtomicU64::new(0),
             dropped_total: AtomicU64::new(0),
-            waits_since: Mutex::default(),
+            io_started_at: Mutex::default(),
             problem: Mutex::default(),
         });
 
         let mut writer = Writer {
             shared: Arc::clone(&shared),
             cluster: 0,
-            requests: RepeatedRequests::default(),
-            instance_lines: InstanceLines::default(),
-            unwritten: Vec::new(),
+            requests: RequestAggregator::default(),
+            instance_lines: InstanceLineLimiter::default(),
+            buffer: Vec::new(),
             failed_at: None,
         };
         thread::Builder::new()
             .name("trimtab-audit".to_owned())
-            .spawn(move || failures.restart_at_panic("audit", || writer.run(&entries)))?;
+            .spawn(move || failures.restart_on_panic("audit", || writer.run(&entries)))?;
 
         Ok(Audit(Some(Arc::new(Inner {
             queue,
@@ -226,7 +226,7 @@ impl Audit {
     /// Why the file cannot be written.
     pub(crate) fn problem(&self) -> Option<String> {
         let shared = &self.0.as_ref()?.shared;
-        let waited = shared.waits_since.lock().map(|since| since.elapsed());
+        let waited = shared.io_started_at.lock().map(|since| since.elapsed());
         match waited.filter(|waited| *waited >= BLOCKED_AFTER) {
             Some(waited) => {
                 let path = shared.path.display();
@@ -272,9 +272,9 @@ impl Shared {
     /// Runs an operation on the file, and records when it began. So [`Audit::problem`] can report
     /// an operation that blocks.
     fn with_file<T>(&self, operation: impl FnOnce(&Path) -> T) -> T {
-        *self.waits_since.lock() = Some(Instant::now());
+        *self.io_started_at.lock() = Some(Instant::now());
         let result = operation(&self.path);
-        *self.waits_since.lock() = None;
+        *self.io_started_at.lock() = None;
         result
     }
 }
@@ -283,10 +283,10 @@ impl Shared {
 struct Writer {
     shared: Arc<Shared>,
     cluster: u64,
-    requests: RepeatedRequests,
-    instance_lines: InstanceLines,
+    requests: RequestAggregator,
+    instance_lines: InstanceLineLimiter,
     /// Lines that are not in the file yet.
-    unwritten: Vec<u8>,
+    buffer: Vec<u8>,
     /// When the file could not be written, if the last attempt failed.
     failed_at: Option<Instant>,
 }
@@ -296,14 +296,14 @@ impl Writer {
     fn run(&mut self, entries: &Receiver<Entry>) {
         loop {
             let next = entries.recv_timeout(INTERVAL);
-            let is_over = matches!(next, Err(RecvTimeoutError::Disconnected));
+            let is_closed = matches!(next, Err(RecvTimeoutError::Disconnected));
             let now = Instant::now();
 
             for entry in next.into_iter().chain(entries.try_iter()) {
                 let lines = entry.lines();
                 self.add(entry, now);
                 self.shared.queued.fetch_sub(lines, Ordering::Relaxed);
-                if self.unwritten.len() >= WRITE_BYTES {
+                if self.buffer.len() >= WRITE_BYTES {
                     break;
                 }
             }
@@ -313,7 +313,7 @@ impl Writer {
             }
 
             self.write(now);
-            if is_over {
+            if is_closed {
                 return;
             }
         }
@@ -321,11 +321,11 @@ impl Writer {
 
     fn add(&mut self, entry: Entry, now: Instant) {
         match entry {
-            Entry::Cluster(cluster, answer) => {
+            Entry::Cluster(cluster, reply) => {
                 self.cluster = cluster;
                 let newest = self.shared.with_file(|path| newest_revision(path, cluster));
                 // Sending fails if the replica has stopped waiting, and started without the answer.
-                let _ = answer.send(newest);
+                let _ = reply.send(newest);
             }
             Entry::Flush(done) => {
                 self.write(now);
@@ -344,35 +344,35 @@ impl Writer {
                 }
             }
             Entry::Request(request) => match self.requests.add(&request, now) {
-                Added::NeedsLine => self.push(Line::request(&request, 1)),
-                Added::Counted => {}
-                Added::Dropped => self.shared.drop_lines(1),
+                AddOutcome::NeedsLine => self.push(Line::request(&request, 1)),
+                AddOutcome::Aggregated => {}
+                AddOutcome::Dropped => self.shared.drop_lines(1),
             },
         }
     }
 
     fn push(&mut self, mut line: Line) {
-        if self.unwritten.len() >= UNWRITTEN_BYTES_MAX {
+        if self.buffer.len() >= BUFFER_BYTES_MAX {
             self.shared.drop_lines(1);
             return;
         }
 
         line.dropped = self.shared.dropped.swap(0, Ordering::Relaxed);
         // Cannot fail: the line has only texts and numbers, and a `Vec` grows.
-        let _ = serde_json::to_writer(&mut self.unwritten, &line);
-        self.unwritten.push(b'\n');
+        let _ = serde_json::to_writer(&mut self.buffer, &line);
+        self.buffer.push(b'\n');
     }
 
     fn write(&mut self, now: Instant) {
         let is_recent = |failed_at| now.duration_since(failed_at) < INTERVAL;
-        if self.unwritten.is_empty() || self.failed_at.is_some_and(is_recent) {
+        if self.buffer.is_empty() || self.failed_at.is_some_and(is_recent) {
             return;
         }
 
         let path = &self.shared.path;
-        let problem = match self.shared.with_file(|path| append(path, &self.unwritten)) {
+        let problem = match self.shared.with_file(|path| append(path, &self.buffer)) {
             Ok(()) => {
-                self.unwritten.clear();
+                self.buffer.clear();
                 None
             }
             Err(error) => Some(format!("{}: {error}", path.display())),

@@ -2,6 +2,6 @@
 
 pub mod access;
 pub mod client_connection;
+pub(crate) mod client_hosts;
 pub mod open_connections;
-pub(crate) mod own_hosts;
 pub mod tls_settings;

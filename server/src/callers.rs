@@ -8,7 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tonic::Status;
 use trimtab_proto::internal::v1::CallerAck;
-use trimtab_registry::name::{PartOf, ServiceName};
+use trimtab_registry::name::{CallerService, ServiceName};
 use trimtab_registry::view::ServiceView;
 
 use self::ack_collector::AckCollector;
@@ -146,12 +146,12 @@ impl Callers {
         });
         tasks.self_stopping(
             "callers-file",
-            callers_file::keep_current(Arc::clone(self), data_dir),
+            callers_file::persist_loop(Arc::clone(self), data_dir),
         );
 
         let started = self.cluster.started;
         let connected = Arc::clone(&self.connected);
-        let on_change = move || connected.expect_search(started.elapsed());
+        let on_change = move || connected.expect_reconnects(started.elapsed());
         let health = self.cluster.raft.health();
         let revoked = tls.map(|tls| tls.credentials.revoked());
         let stop = self.cluster.stop.clone();
@@ -163,7 +163,7 @@ impl Callers {
 
     /// The release whose instances run on this host, if no instances of other releases do. The
     /// result may be a few seconds old.
-    pub(crate) fn release_at(&self, host: IpAddr) -> Option<PartOf> {
+    pub(crate) fn release_at(&self, host: IpAddr) -> Option<CallerService> {
         self.hosts
             .get(|| self.cluster.raft.registry())
             .release_at(host)

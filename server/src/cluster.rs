@@ -27,7 +27,7 @@ mod version;
 
 /// How long a registry that was created without data counts as new. Instances of a lost registry
 /// need a few seconds to register again.
-pub const NEW_FOR: Duration = Duration::from_secs(10);
+pub const WARMUP_PERIOD: Duration = Duration::from_secs(10);
 
 /// The state that the other parts of a replica need of the cluster: Raft, the peers, and the
 /// readiness.
@@ -45,8 +45,8 @@ pub(crate) struct Cluster {
     /// The replicas whose outcome hash differs from this one's.
     pub(crate) diverged_peers: Mutex<BTreeSet<u64>>,
     pub(crate) started: Instant,
-    /// The end of [`NEW_FOR`], if this process created the registry.
-    pub(crate) new_until: Option<Instant>,
+    /// The end of [`WARMUP_PERIOD`], if this process created the registry.
+    pub(crate) warmup_until: Option<Instant>,
     /// After a restore: the time from which views are served.
     pub(crate) settles_at: Option<Instant>,
     /// Cancelled when the replica stops or was removed. It ends all streams.
@@ -63,7 +63,7 @@ pub(crate) struct Startup {
     /// Whether this process has created the cluster.
     pub(crate) is_new_cluster: bool,
     /// After a restore: the time that instances get to register again.
-    pub(crate) settles_for: Option<Duration>,
+    pub(crate) settle_time: Option<Duration>,
 }
 
 impl Cluster {
@@ -75,7 +75,7 @@ impl Cluster {
         startup: Startup,
         stop: CancellationToken,
     ) -> Arc<Cluster> {
-        if let Some(settle) = startup.settles_for {
+        if let Some(settle) = startup.settle_time {
             info!(
                 ?settle,
                 "restored from a snapshot; callers get no answers until instances have registered \
@@ -91,8 +91,8 @@ impl Cluster {
             other_clusters: OtherClusters::default(),
             diverged_peers: Mutex::default(),
             started: startup.at,
-            new_until: startup.is_new_cluster.then_some(startup.at + NEW_FOR),
-            settles_at: startup.settles_for.map(|settle| startup.at + settle),
+            warmup_until: startup.is_new_cluster.then_some(startup.at + WARMUP_PERIOD),
+            settles_at: startup.settle_time.map(|settle| startup.at + settle),
             stop,
             quota: Quota::default(),
             saves: Arc::new(Semaphore::new(save_snapshot::SAVES_MAX)),
@@ -100,7 +100,7 @@ impl Cluster {
 
         tasks.restarting("heartbeats", &cluster.peers, Peers::send_heartbeats);
         tasks.restarting("health", &cluster.raft, Handle::check_health);
-        tasks.restarting("removal-check", &cluster, removed_member::find_out);
+        tasks.restarting("removal-check", &cluster, removed_member::watch_for_removal);
         tasks.restarting("stop-at-removal", &cluster, Cluster::stop_when_removed);
         tasks.restarting("outcome-check", &cluster, outcomes::compare);
 

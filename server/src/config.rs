@@ -19,7 +19,7 @@ use self::console::ConsoleSettings;
 use self::prometheus::PrometheusSettings;
 use crate::adapters::eureka::settings::{self as eureka, EurekaSettings};
 use crate::auth::tls_settings::TlsSettings;
-use crate::config::addresses::{advertised, joined, parse_peers};
+use crate::config::addresses::{advertise_address, parse_join, parse_peers};
 use crate::config::error::{ConfigError, invalid};
 use crate::instances::lease::LeaseSettings;
 use crate::monitor::webhook::http_request::WebhookSettings;
@@ -46,7 +46,7 @@ const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Maximum delay of removals. A network failure is repaired well within it, and dead instances
 /// should not stay longer.
-const HOLD_MAX: Duration = Duration::from_secs(3_600);
+const MASS_EXPIRY_HOLD_MAX: Duration = Duration::from_secs(3_600);
 
 const NEEDS_TLS: &str = "other machines can reach this address. Make certificates with `trimtab cert cluster HOST...`, \
     then add --tls. If you trust all machines on the network, add --insecure instead";
@@ -119,7 +119,7 @@ impl ServeArgs {
         }
 
         let peers = parse_peers(self.peers.as_deref().unwrap_or_default())?;
-        let advertise = advertised(id, self.advertise.clone(), &peers)?;
+        let advertise = advertise_address(id, self.advertise.clone(), &peers)?;
         let listen = self.listen_address(advertise.as_deref())?;
         let listeners = self.check_listeners(listen)?;
 
@@ -136,7 +136,7 @@ impl ServeArgs {
             None => listen.to_string(),
         };
 
-        let join = joined(self.join, &peers)?;
+        let join = parse_join(self.join, &peers)?;
         let mut members = peers;
         members.insert(id, advertise);
         if members.len() > REPLICAS_MAX {
@@ -262,7 +262,7 @@ impl ServeArgs {
 
     fn tls_settings(&self) -> Result<Option<TlsSettings>, ConfigError> {
         let Some(directory) = &self.tls else {
-            self.refuse_tls_options()?;
+            self.reject_tls_options()?;
             return Ok(None);
         };
         if self.insecure {
@@ -291,19 +291,19 @@ impl ServeArgs {
             })
             .collect::<Result<HashSet<Identity>, _>>()?;
 
-        let own_identity = credentials.current().identity().clone();
-        if !matches!(roles.role(&own_identity), Some(Role::Replica(_))) {
+        let local_identity = credentials.current().identity().clone();
+        if !matches!(roles.role(&local_identity), Some(Role::Replica(_))) {
             let rule = format!(
-                "its certificate belongs to {own_identity}, which is no replica. TRIMTAB_TLS also \
+                "its certificate belongs to {local_identity}, which is no replica. TRIMTAB_TLS also \
                  sets this flag. To make the files of a replica: trimtab cert issue replica/{} \
                  --host HOST --out DIR",
                 self.id.unwrap_or(1)
             );
             return Err(invalid("--tls", directory.display().to_string(), rule));
         }
-        if revoked.contains(&own_identity) {
+        if revoked.contains(&local_identity) {
             let rule = "it is the identity of this replica, so clients would refuse it; use an --id and a certificate that were never used";
-            return Err(invalid("--revoked", own_identity.to_string(), rule));
+            return Err(invalid("--revoked", local_identity.to_string(), rule));
         }
 
         let sources = self.deployer_sources.iter().flatten().map(|name| {
@@ -322,7 +322,7 @@ impl ServeArgs {
     }
 
     /// Refuses the settings that have no effect without `--tls`.
-    fn refuse_tls_options(&self) -> Result<(), ConfigError> {
+    fn reject_tls_options(&self) -> Result<(), ConfigError> {
         let needs_tls = [
             ("--role-mapping", self.role_mapping.is_some()),
             ("--expired-cert-grace", self.expired_cert_grace.is_some()),
@@ -351,17 +351,17 @@ impl ServeArgs {
         });
 
         loaded.map_err(|error| {
-            let shown = directory.display().to_string();
+            let path = directory.display().to_string();
             let command = if directory.exists() {
                 format!(
-                    "cert issue replica/{} --host HOST --out {shown}",
+                    "cert issue replica/{} --host HOST --out {path}",
                     self.id.unwrap_or(1)
                 )
             } else {
                 "cert cluster HOST...".to_owned()
             };
             let rule = format!("{error}. To make the files: trimtab {command}");
-            invalid("--tls", shown, rule)
+            invalid("--tls", path, rule)
         })
     }
 
@@ -380,7 +380,7 @@ impl ServeArgs {
     fn lease_settings(&self) -> Result<LeaseSettings, ConfigError> {
         let default = LeaseSettings::default();
         let mass_expiry_hold = match &self.mass_expiry_hold {
-            Some(text) => parse_duration("--mass-expiry-hold", text, HOLD_MAX)?,
+            Some(text) => parse_duration("--mass-expiry-hold", text, MASS_EXPIRY_HOLD_MAX)?,
             None => default.mass_expiry_hold,
         };
         let settings = LeaseSettings {
@@ -393,9 +393,9 @@ impl ServeArgs {
         };
 
         if !(1..=99).contains(&settings.mass_expiry_percent) {
-            let share = settings.mass_expiry_percent.to_string();
+            let percent = settings.mass_expiry_percent.to_string();
             let rule = "must be 1 to 99; to delay no removal, use --mass-expiry-hold 0s";
-            return Err(invalid("--mass-expiry-percent", share, rule));
+            return Err(invalid("--mass-expiry-percent", percent, rule));
         }
         if settings.mass_expiry_min == 0 {
             return Err(invalid("--mass-expiry-min", "0", "at least 1 instance"));
@@ -417,7 +417,8 @@ fn memory_limit_bytes(mib: Option<usize>) -> Result<Option<usize>, ConfigError> 
 }
 
 fn check_http_hosts(hosts: &[String]) -> Result<(), ConfigError> {
-    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "-._".contains(character);
     if let Some(host) = hosts.iter().find(|host| !host.chars().all(is_allowed)) {
         let rule = "must be a host name, without scheme, port or wildcard";
         return Err(invalid("--http-hosts", host.clone(), rule));

@@ -5,7 +5,7 @@ use tonic::{Code, Status};
 use trimtab_proto::error_details::{ErrorDetails, Reason};
 use trimtab_registry::notice::Notice;
 use trimtab_registry::outcome::Outcome;
-use trimtab_registry::rejection::{Invalid, RefusalKind, Rejection};
+use trimtab_registry::rejection::{Invalid, Rejection, RejectionKind};
 
 use crate::advice;
 use crate::raft::conf_change::{ChangeError, LeaderTransferError};
@@ -36,15 +36,15 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
     let notice = Notice::from(&rejection);
     let message = advice::text(&notice);
     let reason = match rejection.kind() {
-        RefusalKind::Invalid => return Status::invalid_argument(message),
-        RefusalKind::NotFound => return Status::not_found(message),
-        RefusalKind::Full => return Status::resource_exhausted(message),
-        RefusalKind::Outdated => return Status::aborted(message),
-        RefusalKind::Refused if matches!(rejection, Rejection::GroupRetiring { .. }) => {
+        RejectionKind::Invalid => return Status::invalid_argument(message),
+        RejectionKind::NotFound => return Status::not_found(message),
+        RejectionKind::Full => return Status::resource_exhausted(message),
+        RejectionKind::Outdated => return Status::aborted(message),
+        RejectionKind::Rejected if matches!(rejection, Rejection::GroupRetiring { .. }) => {
             Reason::GroupRetiring
         }
-        RefusalKind::Refused => Reason::Rejected,
-        RefusalKind::NotReady => Reason::NotReady,
+        RejectionKind::Rejected => Reason::Rejected,
+        RejectionKind::NotReady => Reason::NotReady,
     };
 
     let details = ErrorDetails {
@@ -55,17 +55,17 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
 }
 
 /// The status for a refusal that `force` overrules.
-pub(crate) fn unless_forced(reason: Reason, message: String) -> Status {
-    refusal(reason, message, &["force"])
+pub(crate) fn forceable_rejection(reason: Reason, message: String) -> Status {
+    failed_precondition(reason, message, &["force"])
 }
 
 /// A refusal that only this field of the request overrules, besides `force`.
-pub(crate) fn unless_overruled(field: &str, message: String) -> Status {
-    refusal(Reason::Rejected, message, &[field])
+pub(crate) fn overridable_rejection(field: &str, message: String) -> Status {
+    failed_precondition(Reason::Rejected, message, &[field])
 }
 
 /// The FAILED_PRECONDITION status. `overrides` names the fields of the request that overrule it.
-fn refusal(reason: Reason, message: String, overrides: &[&str]) -> Status {
+fn failed_precondition(reason: Reason, message: String, overrides: &[&str]) -> Status {
     ErrorDetails::new(reason, overrides).into_status(Code::FailedPrecondition, message)
 }
 
@@ -89,7 +89,7 @@ impl From<ProposeError> for Status {
             ProposeError::Overloaded { .. } => Code::ResourceExhausted,
             ProposeError::TooLarge { .. } => Code::InvalidArgument,
             ProposeError::Unreadable(_) => Code::Internal,
-            ProposeError::Members(refused) => change_error_code(refused),
+            ProposeError::Members(rejected) => change_error_code(rejected),
         };
 
         let message = error.to_string();
@@ -99,10 +99,10 @@ impl From<ProposeError> for Status {
                 ErrorDetails::new(Reason::NoQuorum, &[]).into_status(code, message)
             }
             ProposeError::Members(ChangeError::Behind { .. }) => {
-                refusal(Reason::NotReady, message, &[])
+                failed_precondition(Reason::NotReady, message, &[])
             }
             ProposeError::Members(ChangeError::LosesQuorum { .. }) => {
-                unless_forced(Reason::Rejected, message)
+                forceable_rejection(Reason::Rejected, message)
             }
             _ => Status::new(code, message),
         }
@@ -125,7 +125,7 @@ impl From<LeaderTransferError> for Status {
             LeaderTransferError::NotLeader => Code::Unavailable,
             LeaderTransferError::NotAVoter { .. }
             | LeaderTransferError::NoSuccessor
-            | LeaderTransferError::NotTaken { .. } => Code::FailedPrecondition,
+            | LeaderTransferError::TimedOut { .. } => Code::FailedPrecondition,
         };
         Status::new(code, error.to_string())
     }
@@ -134,7 +134,7 @@ impl From<LeaderTransferError> for Status {
 impl From<DeliverError> for Status {
     fn from(error: DeliverError) -> Self {
         let code = match &error {
-            DeliverError::Refused(_) => Code::InvalidArgument,
+            DeliverError::Rejected(_) => Code::InvalidArgument,
             DeliverError::Full => Code::ResourceExhausted,
             DeliverError::Stopped { .. } => Code::Unavailable,
         };

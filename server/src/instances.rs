@@ -74,7 +74,7 @@ impl Instances {
         let state = (Arc::clone(self), Arc::clone(cluster));
         tasks.restarting("broken-links", &state, |(instances, cluster)| async move {
             let run = |term| broken_links::run(Arc::clone(&instances), Arc::clone(&cluster), term);
-            cluster.raft.while_leading(run).await;
+            cluster.raft.run_while_leader(run).await;
         });
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use trimtab_registry::name::ServiceName;
 use trimtab_rollout::Controller;
 
-use self::background::Recorded;
+use self::background::MonitorState;
 use self::timeline::Timeline;
 use self::webhook::http_request::Sender;
 use crate::callers::Callers;
@@ -53,10 +53,10 @@ pub(crate) struct Monitor {
     pub(crate) failing: watch::Sender<Arc<BTreeSet<ServiceName>>>,
     /// The analysis of the rollouts, while this replica leads. The loop of rollouts updates it.
     pub(crate) analysis: Arc<Mutex<Option<Controller>>>,
-    recorded: Recorded,
+    state: MonitorState,
     /// Held while a service is described. The description of a large service takes milliseconds,
     /// and many at a time would delay the heartbeats between replicas.
-    describing: tokio::sync::Mutex<()>,
+    describe_lock: tokio::sync::Mutex<()>,
     /// A random id. Replicas that run on copies of one data directory differ only in it.
     process_id: u64,
     task_failures: Arc<TaskFailures>,
@@ -81,8 +81,8 @@ impl Monitor {
             webhook: webhook.map(Arc::new),
             failing: watch::Sender::default(),
             analysis: Arc::default(),
-            recorded: Recorded::default(),
-            describing: tokio::sync::Mutex::default(),
+            state: MonitorState::default(),
+            describe_lock: tokio::sync::Mutex::default(),
             process_id: rand::random(),
             task_failures: Arc::clone(tasks.failures()),
             cluster: Arc::clone(cluster),
@@ -98,7 +98,7 @@ impl Monitor {
             monitor
                 .cluster
                 .raft
-                .while_leading(|_| webhook::run(&monitor))
+                .run_while_leader(|_| webhook::run(&monitor))
                 .await;
         });
         monitor

@@ -20,16 +20,16 @@ pub mod addresses;
 pub mod admission;
 pub(crate) mod bind;
 pub(crate) mod connection_limit;
-mod cut_off_slow_clients;
 pub(crate) mod eviction_pool;
 mod handshake;
 mod http;
 pub(crate) mod http_client;
 pub mod listener;
+mod maintenance;
 pub(crate) mod port;
 mod raft_runtime;
+mod slow_clients;
 mod socket;
-mod upkeep;
 
 /// The ports and connections of a replica, for the other parts of the server.
 #[derive(Debug)]
@@ -71,10 +71,14 @@ impl Net {
             audit: acceptor.audit,
         });
 
-        tasks.restarting("old-connections", &net, upkeep::end_old_connections);
+        tasks.restarting(
+            "old-connections",
+            &net,
+            maintenance::close_expired_connections,
+        );
         let state = (peers.clone(), Arc::clone(&net.limit));
         tasks.restarting("reserved-connections", &state, |(peers, limit)| {
-            upkeep::reserve_for_replicas(peers, limit)
+            maintenance::reserve_for_replicas(peers, limit)
         });
         tasks.restarting(
             "memory",

@@ -18,7 +18,7 @@ use self::bootstrap::marker_files::MarkerFiles;
 use self::bootstrap::{Bootstrapped, bootstrap, configured_peers, older_cluster};
 use self::event_dispatch::EventDispatcher;
 use self::ports::Ports;
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::methods;
 use crate::audit::Audit;
 use crate::auth::open_connections::OpenConnections;
@@ -84,7 +84,7 @@ pub enum NodeError {
 
 #[derive(Debug)]
 pub struct Node {
-    parts: Parts,
+    components: Components,
     data_dir: PathBuf,
     /// Cancelled when this replica must return to an older cluster.
     must_rejoin: CancellationToken,
@@ -139,7 +139,7 @@ impl Node {
         // Create or join a cluster.
         let mut ports = Ports::open(config.listeners, &acceptor, &stop)?;
         let local = local_replica(&config, &storage, address);
-        let is_port_chosen = config.advertise().ends_with(":0");
+        let is_ephemeral_port = config.advertise().ends_with(":0");
         let initial = config.initial_cluster();
         let Bootstrapped {
             listener,
@@ -150,7 +150,7 @@ impl Node {
             &mut storage,
             &markers,
             local,
-            is_port_chosen,
+            is_ephemeral_port,
             initial,
         )
         .await?;
@@ -165,7 +165,7 @@ impl Node {
         let startup = Startup {
             at: Instant::now(),
             is_new_cluster,
-            settles_for: storage.settles_for(),
+            settle_time: storage.settle_time(),
         };
 
         acceptor
@@ -207,7 +207,7 @@ impl Node {
         );
         let must_rejoin = watch_for_other_clusters(&tasks, &cluster, &config, markers);
 
-        let parts = Parts {
+        let components = Components {
             cluster,
             callers,
             instances,
@@ -215,9 +215,9 @@ impl Node {
             monitor,
             operations,
         };
-        let server = ports.serve(&tasks, &parts, listener, &config, closing.clone());
+        let server = ports.serve(&tasks, &components, listener, &config, closing.clone());
         Ok(Node {
-            parts,
+            components,
             data_dir: config.data_dir,
             must_rejoin,
             closing,
@@ -228,18 +228,18 @@ impl Node {
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.parts.net.address
+        self.components.net.address
     }
 
     /// The addresses of the other protocols, with the ports that the system chose.
     pub fn listeners(&self) -> Listeners {
-        self.parts.net.listeners
+        self.components.net.listeners
     }
 
     /// Waits until this replica serves views: it has caught up, and after a restore instances had
     /// time to register.
     pub async fn ready(&self) -> Result<(), String> {
-        let handle = &self.parts.cluster.raft;
+        let handle = &self.components.cluster.raft;
         handle
             .wait_for_health(|health| health.has_caught_up || !health.is_live())
             .await;
@@ -248,7 +248,7 @@ impl Node {
             return Err(reason);
         }
 
-        if let Some(at) = self.parts.cluster.settles_at {
+        if let Some(at) = self.components.cluster.settles_at {
             sleep_until(at).await;
         }
         Ok(())
@@ -256,7 +256,7 @@ impl Node {
 
     /// Waits until the replica stops because of a fatal error. Returns the error.
     pub async fn failed(&self) -> String {
-        let mut status = self.parts.cluster.raft.status();
+        let mut status = self.components.cluster.raft.status();
         let mut fatal = self.tasks.failures().fatal();
         tokio::select! {
             _ = status.wait_for(|status| status.fatal.is_some()) => {}
@@ -269,7 +269,7 @@ impl Node {
 
     /// The fatal error of Raft or of an essential task.
     fn failure(&self) -> Option<String> {
-        let raft_error = self.parts.cluster.raft.status().borrow().fatal.clone();
+        let raft_error = self.components.cluster.raft.status().borrow().fatal.clone();
         raft_error.or_else(|| self.tasks.failures().fatal().borrow().clone())
     }
 
@@ -284,15 +284,15 @@ impl Node {
     pub async fn shutdown(self) {
         info!("stopping");
         let fatal = self.failure();
-        self.parts.callers.poller.stopping();
-        let losses = self.parts.callers.poller.to_keep();
+        self.components.callers.poller.stopping();
+        let losses = self.components.callers.poller.losses_to_persist();
 
-        self.parts.cluster.stop.cancel();
+        self.components.cluster.stop.cancel();
         if let Some(error) = fatal {
-            self.parts.callers.poller.report_failure(error).await;
+            self.components.callers.poller.report_failure(error).await;
         }
 
-        self.parts.cluster.raft.shutdown().await;
+        self.components.cluster.raft.shutdown().await;
 
         self.closing.cancel();
         let abort = self.server.abort_handle();
@@ -303,7 +303,7 @@ impl Node {
 
         self.tasks.wait().await;
         callers_file::write(&self.data_dir, &losses);
-        self.parts.net.audit.flush().await;
+        self.components.net.audit.flush().await;
     }
 }
 

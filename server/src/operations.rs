@@ -25,12 +25,12 @@ mod inspect_queries;
 pub(crate) mod principal;
 mod prometheus;
 mod revocation;
+mod rollback_target_guard;
 mod rollout_loop;
 mod rollouts;
 pub mod scrape;
 mod sources;
 mod teardown_guard;
-mod way_back_guard;
 
 /// The handle of this part.
 ///
@@ -73,7 +73,7 @@ impl Operations {
 
         tasks.restarting("rollouts", &operations, |operations| async move {
             let run = |term| rollout_loop::run(Arc::clone(&operations), term);
-            operations.cluster.raft.while_leading(run).await;
+            operations.cluster.raft.run_while_leader(run).await;
         });
         operations
     }

@@ -23,11 +23,11 @@ use tracing::error;
 use trimtab_client_core::backoff::Backoff;
 
 /// The bounds of the pause before a task is restarted.
-const RESTART_FIRST: Duration = Duration::from_millis(200);
-const RESTART_MAX: Duration = Duration::from_secs(30);
+const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(200);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// A panic is shown for this time.
-const SHOWN_FOR: Duration = Duration::from_secs(10 * 60);
+const FAILURE_RETENTION: Duration = Duration::from_secs(10 * 60);
 
 /// The background tasks of one replica.
 #[derive(Debug)]
@@ -94,11 +94,11 @@ impl Supervisor {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.tasks.spawn(self.stop_at_panic(name, task.boxed()));
+        self.tasks.spawn(self.stop_on_panic(name, task.boxed()));
     }
 
     /// Wraps a task that the caller spawns itself, so that its panic stops the replica.
-    pub(crate) fn stop_at_panic(
+    pub(crate) fn stop_on_panic(
         &self,
         name: &'static str,
         task: BoxFuture<'static, ()>,
@@ -133,17 +133,17 @@ impl Supervisor {
     ) {
         let failures = Arc::clone(&self.failures);
         self.essential(name, async move {
-            let mut backoff = Backoff::new(RESTART_FIRST, RESTART_MAX);
+            let mut backoff = Backoff::new(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX);
             let mut started = Instant::now();
             while let Err(panic) = AssertUnwindSafe(start()).catch_unwind().await {
                 failures.record_restart(name, panic.as_ref());
                 // A task that ran for a long time is not in a loop of panics, so it is restarted
                 // after the shortest pause.
-                if started.elapsed() > SHOWN_FOR {
+                if started.elapsed() > FAILURE_RETENTION {
                     backoff.reset();
                 }
-                let pause = backoff.next(&mut rand::rng());
-                sleep(pause).await;
+                let delay = backoff.next(&mut rand::rng());
+                sleep(delay).await;
                 started = Instant::now();
             }
         });
@@ -152,8 +152,8 @@ impl Supervisor {
 
 impl TaskFailures {
     /// As [`Supervisor::restarting`], for blocking work on the current thread.
-    pub(crate) fn restart_at_panic(&self, name: &'static str, mut work: impl FnMut()) {
-        let mut backoff = Backoff::new(RESTART_FIRST, RESTART_MAX);
+    pub(crate) fn restart_on_panic(&self, name: &'static str, mut work: impl FnMut()) {
+        let mut backoff = Backoff::new(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX);
         while let Err(panic) = catch_unwind(AssertUnwindSafe(&mut work)) {
             self.record_restart(name, panic.as_ref());
             std::thread::sleep(backoff.next(&mut rand::rng()));
@@ -181,7 +181,7 @@ impl TaskFailures {
         let restarted = self.restarted.lock();
         restarted
             .iter()
-            .filter(|(_, panic)| panic.at.elapsed() < SHOWN_FOR)
+            .filter(|(_, panic)| panic.at.elapsed() < FAILURE_RETENTION)
             .map(|(name, panic)| (*name, panic.message.clone()))
             .collect()
     }
@@ -201,7 +201,7 @@ pub(crate) fn ticks(period: Duration) -> Interval {
 
 /// The result of a child task, or `None` if it was cancelled. Its panic continues in the parent, so
 /// that the supervisor sees it.
-pub(crate) fn joined<T>(result: Result<T, JoinError>) -> Option<T> {
+pub(crate) fn propagate_panic<T>(result: Result<T, JoinError>) -> Option<T> {
     match result.map_err(JoinError::try_into_panic) {
         Ok(value) => Some(value),
         Err(Ok(panic)) => resume_unwind(panic),
@@ -234,13 +234,16 @@ mod tests {
         let (supervisor, (sender, mut starts)) = (supervisor(), mpsc::unbounded_channel());
         supervisor.restarting("judge", &sender, |sender| async move {
             sender.send(Instant::now()).unwrap();
-            joined::<()>(spawn(async { panic!("a bug") }).await);
+            propagate_panic::<()>(spawn(async { panic!("a bug") }).await);
         });
         let mut times = Vec::new();
         for _ in 0..12 {
             times.push(starts.recv().await.unwrap());
         }
-        assert!(times[1] - times[0] <= RESTART_FIRST && times[11] - times[10] >= RESTART_MAX / 2);
+        assert!(
+            times[1] - times[0] <= RESTART_BACKOFF_MIN
+                && times[11] - times[10] >= RESTART_BACKOFF_MAX / 2
+        );
         assert_eq!(
             supervisor.failures.recent(),
             [("judge", "a bug".to_owned())]
@@ -249,14 +252,14 @@ mod tests {
 
         supervisor.closing.cancel();
         supervisor.wait().await;
-        sleep(SHOWN_FOR).await;
+        sleep(FAILURE_RETENTION).await;
         assert_eq!(supervisor.failures.recent(), []);
     }
 
     #[test]
     fn thread_continues_after_a_panic_and_is_reported() {
         let (failures, mut starts) = (TaskFailures::default(), 0);
-        failures.restart_at_panic("audit", || {
+        failures.restart_on_panic("audit", || {
             starts += 1;
             assert!(starts > 1, "a bug");
         });

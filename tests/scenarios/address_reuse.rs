@@ -50,8 +50,11 @@ impl Process {
 
 async fn call(balancer: &Balancer) -> String {
     let mut catalog = CatalogClient::new(balancer.clone());
-    let answer = catalog.get_item(GetItemRequest { item_id: 1 }).await;
-    answer.expect("the call succeeds").into_inner().instance_id
+    let response = catalog.get_item(GetItemRequest { item_id: 1 }).await;
+    response
+        .expect("the call succeeds")
+        .into_inner()
+        .instance_id
 }
 
 fn status_of(status: &DescribeResponse, id: &str) -> Option<InstanceStatus> {
@@ -183,7 +186,7 @@ async fn reused_address_is_taken_at_once_from_process_that_died_while_the_regist
     cluster.stop(1).await;
     let (id, address) = (dead.id.clone(), dead.server.address());
     drop(dead);
-    cluster.start_again(1).await;
+    cluster.restart(1).await;
     let _other = Process::start(&cluster, ("search", "v1"), 3, &address).await;
     let instances = async || {
         let status = cluster.operator().describe("catalog").await;
@@ -287,12 +290,18 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
         ..Default::default()
     };
     let mut client = RegistrationClient::new(cluster.channel_as(1, "service/catalog"));
-    let answers = client.keepalive(tokio_stream::iter([keepalive])).await;
-    let answer = answers.expect("a stream").into_inner().message().await;
-    assert_eq!(answer.expect("renewed").expect("an answer").lost, []);
-    let names_the_dead = |alarm: &String| alarm.ends_with("instance drain catalog a --for 600s");
+    let responses = client.keepalive(tokio_stream::iter([keepalive])).await;
+    let response = responses.expect("a stream").into_inner().message().await;
+    assert_eq!(response.expect("renewed").expect("an answer").lost, []);
+    let names_dead_instance =
+        |alarm: &String| alarm.ends_with("instance drain catalog a --for 600s");
     for service in ["catalog", "cart"] {
-        eventually("an alarm", async || alarms(service).await, names_the_dead).await;
+        eventually(
+            "an alarm",
+            async || alarms(service).await,
+            names_dead_instance,
+        )
+        .await;
     }
     let status = cluster.operator().describe("catalog").await;
     let status = status_of(&status.expect("described"), "a");

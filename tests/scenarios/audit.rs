@@ -51,7 +51,7 @@ async fn switch(cluster: &Cluster, replica: u64, group: &str) {
         reason: "release 42".to_owned(),
         ..ChangeOptions::default()
     };
-    let operator = cluster.operator_of(replica);
+    let operator = cluster.operator_for(replica);
     operator.shift(&[switch], &options).await.expect("switched");
 }
 
@@ -82,7 +82,7 @@ async fn audit_files_of_all_replicas_have_the_same_changes_once() {
     // A restarted replica applies its log again. It must not write a change twice.
     cluster.stop(2).await;
     switch(&cluster, 1, "v1").await;
-    cluster.start_again(2).await;
+    cluster.restart(2).await;
     switch(&cluster, 1, "v2").await;
     changes_of_all(&cluster, 7).await;
 
@@ -163,8 +163,8 @@ async fn refused_requests_are_in_the_audit_file_with_the_identity() {
     let cluster = Cluster::start_secure(1).await;
     let mut client = RoutingClient::new(cluster.channel_as(1, "service/cart"));
     for _ in 0..3 {
-        let refused = client.shift(ShiftRequest::default()).await;
-        refused.expect_err("a service changes no routes");
+        let rejected = client.shift(ShiftRequest::default()).await;
+        rejected.expect_err("a service changes no routes");
     }
     let read = async || lines(&cluster, 1);
     let lines = eventually("a line", read, |lines| !lines.is_empty()).await;
@@ -184,8 +184,8 @@ async fn requests_of_operators_and_connections_of_revoked_clients_have_the_addre
     let revoked = cluster.operator().revoke(cart, false).await;
     assert!(revoked.expect("revoked").changed);
     let mut client = DiscoveryClient::new(cluster.channel_as(1, "service/cart"));
-    let refused = client.list_services(ListServicesRequest::default()).await;
-    refused.expect_err("it is revoked");
+    let rejected = client.list_services(ListServicesRequest::default()).await;
+    rejected.expect_err("it is revoked");
     let of = |identity: &str, kind: &str, request: &str| {
         let lines = lines(&cluster, 1).into_iter();
         let mut lines = lines.filter(|line| line["identity"] == identity && line["kind"] == kind);

@@ -182,9 +182,9 @@ async fn traffic_goes_on_without_a_registry_and_follows_it_when_it_is_back() {
     assert_eq!(groups, ["v1"]);
 
     for id in 1..=3 {
-        cluster.start_again(id).await;
+        cluster.restart(id).await;
     }
-    cluster.all_ready().await;
+    cluster.wait_until_all_ready().await;
     let status = async || {
         cluster
             .operator()
@@ -248,15 +248,15 @@ async fn drained_instance_gets_no_calls_after_an_election() {
         .adjust("catalog", "v1-0", Adjustment::Drain(None))
         .await;
     // Wait for the calls that were sent before the change.
-    traffic.goes_on(10).await;
+    traffic.wait_for_progress(10).await;
     let before = instances[0].1.requests();
 
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
     cluster.leader().await;
-    traffic.goes_on(1_000).await;
+    traffic.wait_for_progress(1_000).await;
     assert_eq!(instances[0].1.requests(), before);
-    traffic.end_without_failure().await;
+    traffic.stop_and_assert_no_failures().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -284,9 +284,9 @@ async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_repli
     let operator = cluster.operator();
     let options = ChangeOptions::default();
     loop {
-        let asked = operator.teardown(&teardown, &options).await;
-        let refused = asked.expect_err("a call is in flight").to_string();
-        if refused.contains("1 call in flight from 1 caller") {
+        let request = operator.teardown(&teardown, &options).await;
+        let rejected = request.expect_err("a call is in flight").to_string();
+        if rejected.contains("1 call in flight from 1 caller") {
             break;
         }
     }

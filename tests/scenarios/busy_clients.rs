@@ -62,9 +62,9 @@ async fn acks_stream_that_is_not_read_does_not_block_other_streams() {
     let mut reading = RoutingClient::new(cluster.channel_as(1, "service/cart"));
     let mut acks = reading.acks(request).await.expect("a stream").into_inner();
     for _ in 0..3 {
-        let answer = timeout(WAIT_TIMEOUT, acks.message())
+        let response = timeout(WAIT_TIMEOUT, acks.message())
             .await
             .expect("in time");
-        assert!(!answer.expect("no error").expect("an answer").complete);
+        assert!(!response.expect("no error").expect("an answer").complete);
     }
 }

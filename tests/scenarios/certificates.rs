@@ -54,7 +54,7 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
         callers.push((caller, view.revision));
     }
     let (mallory, revision) = &callers[1];
-    mallory.confirm("catalog", *revision).await;
+    mallory.ack("catalog", *revision).await;
     let status = eventually(
         "exactly one ack",
         async || {
@@ -89,7 +89,7 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
     let certificates = Certificates::default();
     let issued = SystemTime::now();
     for role in [&RENEWED[..], &[CART]].concat() {
-        certificates.issue(role, issued, LIFETIME, &certificates.of(role));
+        certificates.issue(role, issued, LIFETIME, &certificates.dir_for(role));
     }
     let cluster = Harness::replicas(3)
         .certificates(certificates)
@@ -98,7 +98,7 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
     let certificates = cluster.certificates();
     let mut registrations = Vec::new();
     for service in ["catalog", "cart"] {
-        let directory = certificates.of(&format!("service/{service}"));
+        let directory = certificates.dir_for(&format!("service/{service}"));
         let client = Client::builder().name(service).tls_dir(directory);
         let client = client
             .endpoints(&cluster.endpoints())
@@ -125,7 +125,7 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
     let leases = [lease("catalog").await, lease("cart").await];
 
     for role in RENEWED {
-        certificates.issue(role, SystemTime::now(), DAY, &certificates.of(role));
+        certificates.issue(role, SystemTime::now(), DAY, &certificates.dir_for(role));
     }
     let alarms = eventually(
         "all clients to leave their first connections",
@@ -174,15 +174,15 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
 async fn client_leaves_when_the_replica_no_longer_trusts_its_ca() {
     let cluster = Cluster::start_secure(1).await;
     let (current, old) = (cluster.certificates(), Certificates::default());
-    let replica = current.of("replica/1");
+    let replica = current.dir_for("replica/1");
     Certificates::trust(&replica, &[current, &old]);
     old.issue(
         "service/old",
         SystemTime::now(),
         DAY,
-        &current.of("service/old"),
+        &current.dir_for("service/old"),
     );
-    Certificates::trust(&current.of("service/old"), &[current, &old]);
+    Certificates::trust(&current.dir_for("service/old"), &[current, &old]);
     let mut client = DiscoveryClient::new(cluster.channel_as(1, "service/old"));
     let list = async || client.list_services(ListServicesRequest::default()).await;
     let accepted = eventually("the client to be accepted", list, Result::is_ok).await;
@@ -201,7 +201,10 @@ async fn client_leaves_when_the_replica_no_longer_trusts_its_ca() {
 async fn client_of_an_expired_ca_raises_an_alarm_and_leaves_after_the_grace_period() {
     let cluster = Cluster::start_secure(1).await;
     let certificates = cluster.certificates();
-    let (replica, cart) = (certificates.of("replica/1"), certificates.of(CART));
+    let (replica, cart) = (
+        certificates.dir_for("replica/1"),
+        certificates.dir_for(CART),
+    );
     let current = fs::read_to_string(replica.join(CA_FILE)).expect("read");
     let old = Issuer::new(
         CertificateParams::default(),
@@ -240,7 +243,7 @@ async fn client_of_an_expired_ca_raises_an_alarm_and_leaves_after_the_grace_peri
 }
 
 /// A registration of an instance of cart in group v1. The address is derived from `host`.
-fn instance_of_cart(id: &str, host: &str) -> RegisterRequest {
+fn cart_instance(id: &str, host: &str) -> RegisterRequest {
     RegisterRequest {
         service: "cart".to_owned(),
         instance: Some(Instance {
@@ -254,11 +257,11 @@ fn instance_of_cart(id: &str, host: &str) -> RegisterRequest {
 }
 
 /// Registers an instance with the certificate of cart. Returns the reason if it is refused.
-async fn refusal(cluster: &Cluster, request: RegisterRequest) -> Option<String> {
+async fn rejection(cluster: &Cluster, request: RegisterRequest) -> Option<String> {
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
-    let refused = client.register(request).await.err()?;
-    assert_eq!(refused.code(), Code::PermissionDenied);
-    Some(refused.message().to_owned())
+    let rejected = client.register(request).await.err()?;
+    assert_eq!(rejected.code(), Code::PermissionDenied);
+    Some(rejected.message().to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -267,18 +270,18 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
     let certificates = cluster.certificates();
     let hour = Duration::from_secs(3_600);
     let expired = SystemTime::now() - 3 * hour / 2;
-    certificates.issue(CART, expired, hour, &certificates.of(CART));
+    certificates.issue(CART, expired, hour, &certificates.dir_for(CART));
     // A new registry accepts the expired certificate, because the registry may have lost its data.
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
-    let registered = client.register(instance_of_cart("a", "a")).await;
+    let registered = client.register(cart_instance("a", "a")).await;
     let lease = registered.expect("registered").into_inner().lease;
     cluster.stop(1).await;
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
 
-    let why = refusal(&cluster, instance_of_cart("a", "a")).await;
+    let reason = rejection(&cluster, cart_instance("a", "a")).await;
     assert!(
-        why.is_some(),
+        reason.is_some(),
         "an instance with a lease in use must be refused"
     );
     let keepalive = KeepaliveRequest {
@@ -307,7 +310,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
     )
     .await;
     let with = |change: &dyn Fn(&mut Instance)| {
-        let mut request = instance_of_cart("a", "a");
+        let mut request = cart_instance("a", "a");
         change(request.instance.as_mut().expect("set"));
         request
     };
@@ -316,11 +319,11 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
     let other_capacity = with(&|instance| instance.capacity = 1);
     let with_tls = RegisterRequest {
         tls: true,
-        ..instance_of_cart("a", "a")
+        ..cart_instance("a", "a")
     };
-    let mut with_lease = instance_of_cart("b", "b");
+    let mut with_lease = cart_instance("b", "b");
     with_lease.first_lease = 1;
-    let mut with_route = instance_of_cart("b", "b");
+    let mut with_route = cart_instance("b", "b");
     with_route.known_route = Some(KnownRoute {
         service: "cart".to_owned(),
         cluster_id: 7,
@@ -334,7 +337,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
         }),
         ..KnownRoute::default()
     });
-    let other_address = instance_of_cart("a", "b");
+    let other_address = cart_instance("a", "b");
     for new in [
         other_group,
         other_zone,
@@ -344,32 +347,32 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
         with_route,
         other_address,
     ] {
-        let why = refusal(&cluster, new).await.expect("refused");
+        let reason = rejection(&cluster, new).await.expect("refused");
         for part in ["has expired", "tls.crt", "trimtab cert issue service/cart"] {
-            assert!(why.contains(part), "{part}: {why}");
+            assert!(reason.contains(part), "{part}: {reason}");
         }
     }
-    assert_eq!(refusal(&cluster, instance_of_cart("a", "a")).await, None);
+    assert_eq!(rejection(&cluster, cart_instance("a", "a")).await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_with_expired_certificate_returns_after_its_lease_ended() {
     let mut cluster = Cluster::start_secure(1).await;
     cluster.stop(1).await;
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
     let paused = RegisterRequest {
         ttl: Some(prost_types::Duration {
             seconds: 3,
             nanos: 0,
         }),
-        ..instance_of_cart("a", "a")
+        ..cart_instance("a", "a")
     };
-    assert_eq!(refusal(&cluster, paused.clone()).await, None);
+    assert_eq!(rejection(&cluster, paused.clone()).await, None);
     let certificates = cluster.certificates();
     let hour = Duration::from_secs(3_600);
     let expired = SystemTime::now() - 3 * hour / 2;
-    certificates.issue(CART, expired, hour, &certificates.of(CART));
+    certificates.issue(CART, expired, hour, &certificates.dir_for(CART));
     let operator = cluster.operator();
     eventually(
         "the instance to be removed",
@@ -377,29 +380,29 @@ async fn instance_with_expired_certificate_returns_after_its_lease_ended() {
         |list| list.services.iter().all(|service| service.instances == 0),
     )
     .await;
-    let why = refusal(&cluster, instance_of_cart("a", "b")).await;
+    let reason = rejection(&cluster, cart_instance("a", "b")).await;
     assert!(
-        why.is_some(),
+        reason.is_some(),
         "an instance with another address must be refused"
     );
     let mut larger = paused.clone();
     larger.instance.as_mut().expect("an instance").capacity = 10_000;
-    let why = refusal(&cluster, larger).await;
-    assert!(why.is_some(), "another capacity must be refused");
-    assert_eq!(refusal(&cluster, paused).await, None);
+    let reason = rejection(&cluster, larger).await;
+    assert!(reason.is_some(), "another capacity must be refused");
+    assert_eq!(rejection(&cluster, paused).await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_with_expired_certificate_and_a_host_name_can_deregister() {
     let cluster = Cluster::start_secure(1).await;
-    let mut request = instance_of_cart("a", "a");
+    let mut request = cart_instance("a", "a");
     request.instance.as_mut().expect("set").address = "localhost:9".to_owned();
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
     let registered = client.register(request).await.expect("registered");
     let certificates = cluster.certificates();
     let hour = Duration::from_secs(3_600);
     let expired = SystemTime::now() - 3 * hour / 2;
-    certificates.issue(CART, expired, hour, &certificates.of(CART));
+    certificates.issue(CART, expired, hour, &certificates.dir_for(CART));
 
     let request = DeregisterRequest {
         lease: Some(LeaseRef {
@@ -420,10 +423,10 @@ async fn alarm_names_client_that_is_refused_after_the_grace_period() {
     let certificates = cluster.certificates();
     let hour = Duration::from_secs(3_600);
     let expired = SystemTime::now() - 3 * hour;
-    certificates.issue(CART, expired, hour, &certificates.of(CART));
+    certificates.issue(CART, expired, hour, &certificates.dir_for(CART));
     let mut client = DiscoveryClient::new(cluster.channel_as(1, CART));
-    let refused = client.list_services(ListServicesRequest::default()).await;
-    refused.expect_err("its grace period is over");
+    let rejected = client.list_services(ListServicesRequest::default()).await;
+    rejected.expect_err("its grace period is over");
     let status = cluster.operator().cluster_status().await.expect("a status");
     let [alarm] = &status.alarms[..] else {
         panic!("{:?}", status.alarms);
@@ -435,7 +438,7 @@ async fn alarm_names_client_that_is_refused_after_the_grace_period() {
 #[test]
 fn grace_period_is_as_long_as_the_certificate_was_issued_for() {
     let certificates = Certificates::default();
-    let directory = certificates.of("reader");
+    let directory = certificates.dir_for("reader");
     for seconds in [2, 60, 300, 301, 3_600] {
         let lifetime = Duration::from_secs(seconds);
         certificates.issue("reader", SystemTime::now(), lifetime, &directory);

@@ -238,12 +238,12 @@ fn shares_by_client(view: &ServiceView, suspect_connected: bool) -> Shares {
     let now = Duration::ZERO;
     let mut caller = Caller::new("caller", "", &[SERVICE], 1).expect("valid names");
     caller.open(now);
-    let said = WatchResponse {
+    let response = WatchResponse {
         kind: Some(Kind::View(encode_view(view).update)),
         ..WatchResponse::default()
     };
     caller
-        .on_response(now, said, &mut rng)
+        .on_response(now, response, &mut rng)
         .expect("the view is accepted");
     caller.apply_view(SERVICE, now, &mut rng);
     for instance in view.instances.iter() {
@@ -294,12 +294,12 @@ proptest! {
         fallback in prop::sample::select(&[FallbackPolicy::None, FallbackPolicy::Standby, FallbackPolicy::Dark]),
     ) {
         let view = view(&releases, fallback);
-        let told = shares_by_registry(&view);
+        let reported = shares_by_registry(&view);
         let (dead, alive) = (shares_by_client(&view, false), shares_by_client(&view, true));
         let (_, ready) = count(&view, &alive, Status::Ready);
         let (suspects, suspect) = count(&view, &alive, Status::Suspect);
         let are_alive = suspects >= ALIVE_MIN && suspect > ready;
         let expected = if are_alive || dead.is_empty() { alive } else { dead };
-        prop_assert!(are_equal(&told, &expected), "{told:?} is not {expected:?}");
+        prop_assert!(are_equal(&reported, &expected), "{reported:?} is not {expected:?}");
     }
 }

@@ -7,8 +7,8 @@ use std::task::{Context, Poll, Waker};
 use proptest::prelude::*;
 use trimtab_client_core::watch::backlog::merge_deltas;
 use trimtab_client_core::watch::received_view::ReceivedView;
-use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{Hello, Subscribe, WatchRequest, WatchResponse};
 use trimtab_registry::command::{
     Change, Command, Deregister, Register, ServiceShift, SetStatus, Shift, Target,
@@ -26,7 +26,7 @@ use trimtab_server::callers::views::store::Views;
 
 /// A change of the service, or a read by the caller.
 #[derive(Clone, Debug)]
-enum Happening {
+enum Step {
     Register {
         id: u8,
         group: u8,
@@ -43,20 +43,16 @@ enum Happening {
         first: u32,
     },
     /// The caller reads all updates.
-    Look,
+    ReadUpdates,
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        (0..30u8, 0..3u8, 0..2u8).prop_map(|(id, group, zone)| Happening::Register {
-            id,
-            group,
-            zone
-        }),
-        (0..30u8, 0..3u8).prop_map(|(id, status)| Happening::Status { id, status }),
-        (0..30u8).prop_map(|id| Happening::Leave { id }),
-        (1..10_000u32).prop_map(|first| Happening::Weights { first }),
-        Just(Happening::Look),
+        (0..30u8, 0..3u8, 0..2u8).prop_map(|(id, group, zone)| Step::Register { id, group, zone }),
+        (0..30u8, 0..3u8).prop_map(|(id, status)| Step::Status { id, status }),
+        (0..30u8).prop_map(|id| Step::Leave { id }),
+        (1..10_000u32).prop_map(|first| Step::Weights { first }),
+        Just(Step::ReadUpdates),
     ]
 }
 
@@ -74,18 +70,18 @@ fn instance(number: u8) -> InstanceId {
 
 fn apply(held: Option<ReceivedView>, response: WatchResponse) -> Option<ReceivedView> {
     match response.kind.expect("a kind") {
-        Answer::View(update) => Some(ReceivedView::decode(&update).expect("a valid view")),
-        Answer::Delta(delta) => {
+        ResponseKind::View(update) => Some(ReceivedView::decode(&update).expect("a valid view")),
+        ResponseKind::Delta(delta) => {
             let held = held.expect("a view must come before a delta");
             Some(held.apply(&delta).expect("the delta applies to the view"))
         }
-        Answer::Absent(_) => None,
+        ResponseKind::Absent(_) => None,
         other => panic!("unexpected {other:?}"),
     }
 }
 
 /// A registry, its views, and a caller that accepts deltas.
-struct Stage {
+struct Fixture {
     registry: Registry,
     leases: BTreeMap<u8, u64>,
     views: Arc<Views>,
@@ -96,8 +92,8 @@ struct Stage {
     backlog: Vec<WatchResponse>,
 }
 
-impl Stage {
-    fn new() -> Stage {
+impl Fixture {
+    fn new() -> Fixture {
         let views = Views::new();
         let client = Arc::new(ClientConnection::plaintext(([127, 0, 0, 1], 1).into()));
         let replica = ReplicaInfo::default();
@@ -117,13 +113,13 @@ impl Stage {
             accepts_deltas: true,
             ..Subscribe::default()
         };
-        for kind in [Ask::Hello(hello), Ask::Subscribe(subscribe)] {
+        for kind in [RequestKind::Hello(hello), RequestKind::Subscribe(subscribe)] {
             let request = WatchRequest { kind: Some(kind) };
             watching
                 .handle_request(std::time::Duration::ZERO, request)
                 .expect("the request is valid");
         }
-        Stage {
+        Fixture {
             registry: Registry::new(),
             leases: BTreeMap::new(),
             views,
@@ -134,10 +130,10 @@ impl Stage {
         }
     }
 
-    fn happen(&mut self, happening: Happening) {
-        let command = match happening {
-            Happening::Look => return self.look(),
-            Happening::Register {
+    fn apply_step(&mut self, step: Step) {
+        let command = match step {
+            Step::ReadUpdates => return self.read_updates(),
+            Step::Register {
                 id,
                 group: to,
                 zone,
@@ -162,7 +158,7 @@ impl Stage {
                 known_route: None,
                 started: None,
             }),
-            Happening::Status { id, status } => Command::SetStatus(SetStatus {
+            Step::Status { id, status } => Command::SetStatus(SetStatus {
                 lease: self.lease(id),
                 status: match status {
                     0 => DeclaredStatus::Starting,
@@ -173,13 +169,13 @@ impl Stage {
                 at_ms: 0,
                 reason: Reason::default(),
             }),
-            Happening::Leave { id } => Command::Deregister(Deregister {
+            Step::Leave { id } => Command::Deregister(Deregister {
                 lease: self.lease(id),
                 at_ms: 0,
                 identity: Identity::default(),
                 exit_code: None,
             }),
-            Happening::Weights { first } => Command::Shift(Shift {
+            Step::Weights { first } => Command::Shift(Shift {
                 shifts: vec![ServiceShift {
                     service: service(),
                     target: Target::Weights(
@@ -222,16 +218,17 @@ impl Stage {
     }
 
     /// Reads all updates. Then the caller must have the same view as after a full update.
-    fn look(&mut self) {
+    fn read_updates(&mut self) {
         let context = Context::from_waker(Waker::noop());
         while let Poll::Ready(news) = self.watching.poll_update(&context) {
             let response = news.decoded(false).expect("decodes");
-            self.deltas += usize::from(matches!(response.kind, Some(Answer::Delta(_))));
+            self.deltas += usize::from(matches!(response.kind, Some(ResponseKind::Delta(_))));
             self.backlog.push(response.clone());
             self.held = apply(self.held.take(), response);
         }
         let merged = merge_deltas(self.backlog.clone());
-        let is_delta = |response: &WatchResponse| matches!(response.kind, Some(Answer::Delta(_)));
+        let is_delta =
+            |response: &WatchResponse| matches!(response.kind, Some(ResponseKind::Delta(_)));
         assert!(!merged.windows(2).any(|two| two.iter().all(is_delta)));
         assert_eq!(merged.into_iter().fold(None, apply), self.held);
         let view = self.registry.view(&service());
@@ -246,39 +243,39 @@ proptest! {
 
     #[test]
     fn deltas_result_in_the_same_view_as_full_updates(
-        happenings in prop::collection::vec(happening(), 1..120),
+        steps in prop::collection::vec(step(), 1..120),
     ) {
-        let mut stage = Stage::new();
-        for happening in happenings {
-            stage.happen(happening);
+        let mut fixture = Fixture::new();
+        for step in steps {
+            fixture.apply_step(step);
         }
-        stage.look();
+        fixture.read_updates();
     }
 }
 
 #[test]
 fn deltas_of_weights_and_status_have_tens_of_bytes() {
-    let mut stage = Stage::new();
+    let mut fixture = Fixture::new();
     for id in 0..30 {
-        stage.happen(Happening::Register {
+        fixture.apply_step(Step::Register {
             id,
             group: id % 2,
             zone: 0,
         });
     }
-    stage.happen(Happening::Weights { first: 9_900 });
-    stage.look();
+    fixture.apply_step(Step::Weights { first: 9_900 });
+    fixture.read_updates();
     let context = Context::from_waker(Waker::noop());
-    for (happening, bytes_max) in [
-        (Happening::Weights { first: 9_800 }, 70),
-        (Happening::Status { id: 7, status: 0 }, 50),
+    for (step, bytes_max) in [
+        (Step::Weights { first: 9_800 }, 70),
+        (Step::Status { id: 7, status: 0 }, 50),
     ] {
-        let told = format!("{happening:?}");
-        stage.happen(happening);
-        let Poll::Ready(news) = stage.watching.poll_update(&context) else {
-            panic!("no update after {told}");
+        let reported = format!("{step:?}");
+        fixture.apply_step(step);
+        let Poll::Ready(news) = fixture.watching.poll_update(&context) else {
+            panic!("no update after {reported}");
         };
         let bytes = news.framed(false).len();
-        assert!(bytes <= bytes_max, "{told} took {bytes} bytes");
+        assert!(bytes <= bytes_max, "{reported} took {bytes} bytes");
     }
 }

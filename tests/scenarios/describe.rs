@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::{Start, Steering};
+use trimtab_admin::rollout::{RolloutUpdate, Start};
 use trimtab_proto::v1::{GroupRef, RolloutAction, RolloutState};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::WAIT_TIMEOUT;
@@ -12,7 +12,7 @@ async fn route_and_rollout_are_those_of_one_revision() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
-    let operator = cluster.operator_of(1).with_deadline(WAIT_TIMEOUT);
+    let operator = cluster.operator_for(1).with_timeout(WAIT_TIMEOUT);
     let start = Start {
         canaries: vec![GroupRef {
             service: "catalog".to_owned(),
@@ -21,7 +21,7 @@ async fn route_and_rollout_are_those_of_one_revision() {
         plan: Default::default(),
         replace: false,
     };
-    let abort = Steering::new("catalog", RolloutAction::Abort);
+    let abort = RolloutUpdate::new("catalog", RolloutAction::Abort);
     let retry = || ChangeOptions {
         retry: true,
         ..ChangeOptions::default()

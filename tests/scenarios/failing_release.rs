@@ -5,7 +5,7 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Error;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
-use trimtab_proto::v1::watch_request::Kind as Ask;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
 use trimtab_proto::v1::{AlarmKind, DescribeResponse, GroupLoad, InstanceErrors, LoadReports};
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
@@ -13,7 +13,7 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;
 
 /// A report of 600 calls to each group, with the number of failed calls.
-fn report(service: &str, failed: [(&str, u64); 2]) -> Ask {
+fn report(service: &str, failed: [(&str, u64); 2]) -> RequestKind {
     let loads = failed.into_iter().map(|(group, errors)| GroupLoad {
         service: service.to_owned(),
         group: group.to_owned(),
@@ -21,14 +21,14 @@ fn report(service: &str, failed: [(&str, u64); 2]) -> Ask {
         errors,
         ..GroupLoad::default()
     });
-    Ask::LoadReports(LoadReports {
+    RequestKind::LoadReports(LoadReports {
         loads: loads.collect(),
         ..LoadReports::default()
     })
 }
 
 /// The release fails so many calls that the service has a critical alarm too, which comes first.
-fn assert_alarm_of_release(status: &DescribeResponse, beginning: &str) {
+fn assert_release_alarm(status: &DescribeResponse, beginning: &str) {
     let kinds = Vec::from_iter(status.alarms.iter().map(|alarm| alarm.kind()));
     assert_eq!(
         kinds,
@@ -38,7 +38,7 @@ fn assert_alarm_of_release(status: &DescribeResponse, beginning: &str) {
     assert!(message.starts_with(beginning), "{message}");
 }
 
-fn half_and_half() -> ShiftTarget {
+fn even_split() -> ShiftTarget {
     ShiftTarget::Weights([("v1".to_owned(), 5_000), ("v2".to_owned(), 5_000)].into())
 }
 
@@ -46,7 +46,7 @@ fn half_and_half() -> ShiftTarget {
 async fn register_releases(cluster: &Cluster, operator: &AdminClient) {
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
-    let shift = [ServiceShift::new("catalog", half_and_half())];
+    let shift = [ServiceShift::new("catalog", even_split())];
     let shifted = operator.shift(&shift, &ChangeOptions::default()).await;
     shifted.expect("the shift to half of the calls succeeds");
 }
@@ -55,7 +55,7 @@ async fn register_releases(cluster: &Cluster, operator: &AdminClient) {
 #[tokio::test(flavor = "multi_thread")]
 async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
     let cluster = Cluster::start(3).await;
-    let operator = cluster.operator_of(1);
+    let operator = cluster.operator_for(1);
     let mut watch = Watch::open(&cluster, 2, "web").await;
     let services = [
         ("worse", [("v1", 0), ("v2", 180)]),
@@ -65,14 +65,14 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
     for (service, _) in services {
         cluster.register(1, service, "v1", "a").await;
         cluster.register(1, service, "v2", "b").await;
-        let shift = [ServiceShift::new(service, half_and_half())];
+        let shift = [ServiceShift::new(service, even_split())];
         let shifted = operator.shift(&shift, &ChangeOptions::default()).await;
         shifted.expect("the shift to half of the calls succeeds");
         watch.follow(service, 2).await;
     }
     // A report counts for 10 seconds, so no setup may come after the first one.
     for (service, failed) in services {
-        watch.ask(report(service, failed)).await;
+        watch.send(report(service, failed)).await;
     }
     let status = eventually(
         "the reported calls",
@@ -85,7 +85,7 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
     )
     .await;
     let alarm = "v1 fails 30.0% of its 600 calls, v2 0.0%";
-    assert_alarm_of_release(&status, alarm);
+    assert_release_alarm(&status, alarm);
 
     let switch = async |service: &str, options: ChangeOptions| {
         let target = ShiftTarget::SwitchTo("v2".to_owned());
@@ -97,11 +97,11 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
             dry_run,
             ..ChangeOptions::default()
         };
-        let refused = switch("worse", options).await.expect_err("it fails more");
-        let words = refused.to_string();
-        assert!(matches!(refused, Error::Refused(_)), "{words}");
+        let rejected = switch("worse", options).await.expect_err("it fails more");
+        let message = rejected.to_string();
+        assert!(matches!(rejected, Error::Rejected(_)), "{message}");
         let numbers = "in service worse, v2 fails 30.0% of its 600 calls, v1 0.0%";
-        assert!(words.contains(numbers), "{words}");
+        assert!(message.contains(numbers), "{message}");
     }
     for service in ["alike", "repair"] {
         let switched = switch(service, ChangeOptions::default()).await;
@@ -129,11 +129,11 @@ async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, 
     cluster.register(1, "catalog", "v2", "c").await;
     let mut watch = Watch::open(&cluster, 1, "web").await;
     watch.follow("catalog", 3).await;
-    let Ask::LoadReports(mut reports) = report("catalog", [("v1", 0), ("v2", 0)]) else {
+    let RequestKind::LoadReports(mut reports) = report("catalog", [("v1", 0), ("v2", 0)]) else {
         unreachable!("it reports");
     };
     change(&mut reports);
-    watch.ask(Ask::LoadReports(reports)).await;
+    watch.send(RequestKind::LoadReports(reports)).await;
     eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
@@ -152,12 +152,15 @@ async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_errors_and_unreachable_calls_refuse_a_switch() {
-    let refused = switch_after(|reports| reports.loads[1].client_errors = 600).await;
-    let words = refused.expect_err("client errors").to_string();
-    assert!(words.contains("has no success in 100.0%"), "{words}");
-    let refused = switch_after(|reports| reports.loads[1].unreachable = 200).await;
-    let words = refused.expect_err("unreachable calls").to_string();
-    assert!(words.contains("fails 25.0% of its 800 calls"), "{words}");
+    let rejected = switch_after(|reports| reports.loads[1].client_errors = 600).await;
+    let message = rejected.expect_err("client errors").to_string();
+    assert!(message.contains("has no success in 100.0%"), "{message}");
+    let rejected = switch_after(|reports| reports.loads[1].unreachable = 200).await;
+    let message = rejected.expect_err("unreachable calls").to_string();
+    assert!(
+        message.contains("fails 25.0% of its 800 calls"),
+        "{message}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -192,7 +195,7 @@ async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
     }
     let mut watch = Watch::open(&cluster, 1, "web").await;
     watch.follow("catalog", 11).await;
-    let Ask::LoadReports(mut reports) = report("catalog", [("v1", 0), ("v2", 12)]) else {
+    let RequestKind::LoadReports(mut reports) = report("catalog", [("v1", 0), ("v2", 12)]) else {
         unreachable!("it reports");
     };
     reports.loads[0].requests = 6_000;
@@ -202,7 +205,7 @@ async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
         errors: 12,
         ..InstanceErrors::default()
     });
-    watch.ask(Ask::LoadReports(reports)).await;
+    watch.send(RequestKind::LoadReports(reports)).await;
     let status = eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
@@ -225,7 +228,7 @@ async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
 /// Callers may have ejected the other instance during an outage, so it is not known to be healthy.
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_is_no_outlier_if_the_only_other_one_may_have_had_no_calls() {
-    let refused = switch_after(|reports| {
+    let rejected = switch_after(|reports| {
         reports.loads[1].errors = 300;
         reports.instance_errors.push(InstanceErrors {
             service: "catalog".to_owned(),
@@ -234,8 +237,11 @@ async fn instance_is_no_outlier_if_the_only_other_one_may_have_had_no_calls() {
             ..InstanceErrors::default()
         });
     });
-    let words = refused.await.expect_err("the release fails").to_string();
-    assert!(words.contains("fails 50.0% of its 600 calls"), "{words}");
+    let message = rejected.await.expect_err("the release fails").to_string();
+    assert!(
+        message.contains("fails 50.0% of its 600 calls"),
+        "{message}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -249,7 +255,7 @@ async fn identity_that_reports_most_failed_calls_is_named() {
         let (mut watch, _) = Watch::open_with(client, "web").await;
         watch.follow("catalog", 2).await;
         watch
-            .ask(report("catalog", [("v1", 0), ("v2", failed)]))
+            .send(report("catalog", [("v1", 0), ("v2", failed)]))
             .await;
         callers.push(watch);
     }
@@ -271,9 +277,9 @@ async fn identity_that_reports_most_failed_calls_is_named() {
     );
     let target = ShiftTarget::SwitchTo("v2".to_owned());
     let shift = [ServiceShift::new("catalog", target)];
-    let refused = operator.shift(&shift, &ChangeOptions::default()).await;
-    let words = refused.expect_err("it fails more").to_string();
-    assert!(words.contains(reporter), "{words}");
+    let rejected = operator.shift(&shift, &ChangeOptions::default()).await;
+    let message = rejected.expect_err("it fails more").to_string();
+    assert!(message.contains(reporter), "{message}");
 }
 
 /// The false reports say that both releases answer a million calls.
@@ -288,14 +294,14 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
         let (mut watch, _) = Watch::open_with(client, "web").await;
         watch.follow("catalog", 2).await;
         let failed = [("v1", 0), ("v2", if requests == 600 { 180 } else { 0 })];
-        let Ask::LoadReports(mut reports) = report("catalog", failed) else {
+        let RequestKind::LoadReports(mut reports) = report("catalog", failed) else {
             unreachable!("it reports");
         };
         reports
             .loads
             .iter_mut()
             .for_each(|load| load.requests = requests);
-        watch.ask(Ask::LoadReports(reports)).await;
+        watch.send(RequestKind::LoadReports(reports)).await;
         callers.push(watch);
     }
     let status = eventually(
@@ -309,16 +315,16 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
     )
     .await;
     let alarm = "v2 fails 30.0% of its 600 calls, v1 0.0%";
-    assert_alarm_of_release(&status, alarm);
+    assert_release_alarm(&status, alarm);
     let shift = [ServiceShift::new(
         "catalog",
         ShiftTarget::SwitchTo("v2".to_owned()),
     )];
-    let refused = operator.shift(&shift, &ChangeOptions::default()).await;
-    let words = refused.expect_err("it fails more").to_string();
+    let rejected = operator.shift(&shift, &ChangeOptions::default()).await;
+    let message = rejected.expect_err("it fails more").to_string();
     assert!(
-        words.contains("spiffe://trimtab/service/web reported 180"),
-        "{words}"
+        message.contains("spiffe://trimtab/service/web reported 180"),
+        "{message}"
     );
 }
 
@@ -328,7 +334,9 @@ async fn calls_that_find_no_instance_count_as_failed() {
     cluster.register(1, "catalog", "v1", "a").await;
     let mut watch = Watch::open(&cluster, 1, "web").await;
     watch.follow("catalog", 1).await;
-    watch.ask(report("catalog", [("", 600), ("v1", 600)])).await;
+    watch
+        .send(report("catalog", [("", 600), ("v1", 600)]))
+        .await;
     let operator = cluster.operator();
     let status = eventually(
         "the reported calls",

@@ -21,8 +21,8 @@ async fn resolve(cluster: &Cluster, id: u64, service: &str) -> View {
         linearizable: true,
         known_revision: 0,
     };
-    let answer = cluster.discovery(id).resolve(request).await;
-    match answer.expect("resolved").into_inner().result {
+    let response = cluster.discovery(id).resolve(request).await;
+    match response.expect("resolved").into_inner().result {
         Some(resolve_response::Result::View(update)) => {
             assert_eq!(update.checksum, trimtab_proto::checksum(&update.view));
             prost::Message::decode(update.view).expect("a view")
@@ -39,10 +39,10 @@ fn ids(view: &View) -> Vec<&str> {
 async fn every_replica_takes_writes_and_every_replica_has_them() {
     let cluster = Cluster::start(3).await;
     for id in cluster.running() {
-        let answer = cluster
+        let response = cluster
             .register(id, "catalog", "v1", &format!("i{id}"))
             .await;
-        assert!(answer.lease > 0);
+        assert!(response.lease > 0);
         // The replica that received the write returns it immediately.
         let own = ResolveRequest {
             service: "catalog".to_owned(),
@@ -51,7 +51,7 @@ async fn every_replica_takes_writes_and_every_replica_has_them() {
         let answer_now = cluster.discovery(id).resolve(own).await.expect("resolved");
         match answer_now.into_inner().result {
             Some(resolve_response::Result::View(update)) => {
-                assert!(update.revision >= answer.revision);
+                assert!(update.revision >= response.revision);
             }
             other => panic!("expected a view, got {other:?}"),
         }
@@ -75,7 +75,7 @@ async fn concurrent_requests_succeed_and_fail_independently() {
         let (cluster, id) = (&cluster, format!("i{number}"));
         async move { cluster.register(follower, "catalog", "v1", &id).await.lease }
     }));
-    let refused = join_all((0..100).map(|number| {
+    let rejected = join_all((0..100).map(|number| {
         let lease = LeaseRef {
             service: "catalog".to_owned(),
             instance_id: format!("nobody-{number}"),
@@ -89,11 +89,11 @@ async fn concurrent_requests_succeed_and_fail_independently() {
         let mut client = cluster.registration(follower);
         async move { client.set_status(request).await.expect_err("has no lease") }
     }));
-    let (mut leases, refused) = join(registered, refused).await;
+    let (mut leases, rejected) = join(registered, rejected).await;
     leases.sort_unstable();
     leases.dedup();
     assert_eq!(leases.len(), 100);
-    for (number, status) in refused.iter().enumerate() {
+    for (number, status) in rejected.iter().enumerate() {
         assert_eq!(status.code(), Code::NotFound);
         let name = format!("nobody-{number}");
         assert!(status.message().contains(&name), "{status:?}");
@@ -112,8 +112,8 @@ async fn writes_go_on_after_the_leader_is_gone_and_it_catches_up_later() {
     let other = cluster.running()[0];
     cluster.register(other, "catalog", "v1", "during").await;
 
-    cluster.start_again(leader).await;
-    cluster.all_ready().await;
+    cluster.restart(leader).await;
+    cluster.wait_until_all_ready().await;
     let view = resolve(&cluster, leader, "catalog").await;
     assert_eq!(ids(&view), ["before", "during"]);
 }
@@ -136,9 +136,9 @@ async fn all_replicas_restart_from_their_disks() {
         cluster.stop(id).await;
     }
     for id in 1..=3 {
-        cluster.start_again(id).await;
+        cluster.restart(id).await;
     }
-    cluster.all_ready().await;
+    cluster.wait_until_all_ready().await;
     for id in cluster.running() {
         assert_eq!(resolve(&cluster, id, "catalog").await, before);
     }
@@ -164,8 +164,8 @@ async fn a_replica_that_was_away_for_long_catches_up_from_a_snapshot() {
             .register(here, "catalog", "v1", &format!("i{number}"))
             .await;
     }
-    cluster.start_again(away).await;
-    cluster.all_ready().await;
+    cluster.restart(away).await;
+    cluster.wait_until_all_ready().await;
     let there = resolve(&cluster, away, "catalog").await;
     assert_eq!(there.instances.len(), 100);
     assert_eq!(there, resolve(&cluster, here, "catalog").await);
@@ -183,28 +183,28 @@ async fn without_a_quorum_writes_are_refused_and_reads_go_on() {
         service: "catalog".to_owned(),
         ..ResolveRequest::default()
     };
-    let answer = eventually(
+    let response = eventually(
         "an answer that is marked as possibly stale",
         async || {
-            let answer = cluster.discovery(last).resolve(read.clone()).await;
-            answer.expect("reads go on").into_inner()
+            let response = cluster.discovery(last).resolve(read.clone()).await;
+            response.expect("reads go on").into_inner()
         },
-        |answer| answer.possibly_stale,
+        |response| response.possibly_stale,
     )
     .await;
     assert!(matches!(
-        answer.result,
+        response.result,
         Some(resolve_response::Result::View(_))
     ));
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v1".to_owned()));
-    let refused = cluster
-        .operator_of(last)
+    let rejected = cluster
+        .operator_for(last)
         .shift(&[switch], &ChangeOptions::default())
         .await
         .expect_err("no quorum");
     assert!(
-        refused.to_string().contains("unavailable") && refused.to_string().contains("quorum"),
-        "{refused}"
+        rejected.to_string().contains("unavailable") && rejected.to_string().contains("quorum"),
+        "{rejected}"
     );
 }
 

@@ -1,7 +1,7 @@
 //! The client crate, xDS clients and lookups can use a group by name, as `GROUP.SERVICE`. The
 //! weight of the group does not matter.
 
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{DeregisterRequest, LeaseRef};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::watch_stream::Watch;
@@ -13,7 +13,7 @@ async fn dark_group_called_by_name_has_all_weight_and_its_instances_are_followed
     // The caller subscribes before the group exists.
     let mut watch = Watch::open(&cluster, 1, "w").await;
     watch.subscribe("v2.catalog", None).await;
-    assert!(matches!(watch.next().await, Answer::Absent(_)));
+    assert!(matches!(watch.next().await, ResponseKind::Absent(_)));
 
     let first = cluster.register(1, "catalog", "v2", "b").await;
     let (_, view) = watch.next_view().await;

@@ -12,7 +12,7 @@ use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::watch_request::Kind;
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{
     DeregisterRequest, Hello, Instance, KeepaliveRequest, LeaseRef, RegisterRequest,
     RemoveReplicaRequest, WatchRequest,
@@ -38,7 +38,7 @@ async fn history_has_the_proven_identity_beside_another_actor() {
         actor: "bob".to_owned(),
         ..ChangeOptions::default()
     };
-    let operator = cluster.operator_of(followers[0]);
+    let operator = cluster.operator_for(followers[0]);
     let changed = operator.shift(&[switch], &options).await.expect("switched");
     let change = &changed.changes[0];
     assert_eq!((&*change.actor, &*change.identity), ("bob", ANN));
@@ -59,7 +59,7 @@ async fn history_has_the_proven_identity_beside_another_actor() {
     (forged.metadata_mut()).insert_bin("trimtab-forwarded-for-bin", named);
     let mut client = ClusterClient::new(cluster.channel_as(leader, "operator/ann"));
     client.remove_replica(forged).await.expect("removed");
-    let status = cluster.operator_of(leader).cluster_status().await;
+    let status = cluster.operator_for(leader).cluster_status().await;
     let changes = status.expect("a status").changes;
     let authors = changes
         .iter()
@@ -71,7 +71,7 @@ const CART: &str = "spiffe://trimtab/service/cart";
 
 /// Connects to an address with the certificate of `service/cart`. Returns the reason if the
 /// connection is refused.
-async fn refusal(cluster: &Cluster, address: SocketAddr) -> Option<String> {
+async fn rejection(cluster: &Cluster, address: SocketAddr) -> Option<String> {
     let credentials = cluster.certificates().credentials("service/cart");
     let stream = TcpStream::connect(address).await.expect("it listens");
     let connected = connect(stream, "127.0.0.1", &credentials, Expected::HostName).await;
@@ -134,11 +134,11 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
 
     let channel = cluster.channel_as(2, "service/web");
     let (mut other, _) = Watch::open_with(DiscoveryClient::new(channel), "web").await;
-    let mut told = async || match other.next_response().await.kind {
-        Some(Answer::Revoked(revoked)) => revoked.identities,
+    let mut reported = async || match other.next_response().await.kind {
+        Some(ResponseKind::Revoked(revoked)) => revoked.identities,
         answer => panic!("{answer:?}"),
     };
-    assert_eq!(told().await, [""; 0]);
+    assert_eq!(reported().await, [""; 0]);
 
     let operator = cluster.operator().with_author("bob", "its key was stolen");
     let revoked = operator.revoke(CART, false).await.expect("revoked");
@@ -146,7 +146,7 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
         (revoked.connections, &*revoked.instances),
         (4, &["cart/a".to_owned()][..])
     );
-    assert_eq!(told().await, [CART]);
+    assert_eq!(reported().await, [CART]);
     let left = operator
         .describe("cart")
         .await
@@ -159,8 +159,8 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
     }
     for id in 1..=3 {
         for address in [cluster.address(id), cluster.xds_address(id)] {
-            let why = refusal(&cluster, address).await.expect("refused");
-            assert!(why.contains("revoked"), "{why}");
+            let reason = rejection(&cluster, address).await.expect("refused");
+            assert!(reason.contains("revoked"), "{reason}");
         }
     }
     let revoked = operator.revoked().await.expect("a list");
@@ -168,7 +168,7 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
     assert_eq!((&*revoked[0].identity, &*change.identity), (CART, ANN));
 
     assert!(operator.restore(CART).await.expect("restored"));
-    let accepted = async || refusal(&cluster, cluster.address(2)).await;
+    let accepted = async || rejection(&cluster, cluster.address(2)).await;
     eventually("the client to be accepted again", accepted, Option::is_none).await;
 }
 
@@ -183,8 +183,8 @@ async fn operator_cannot_revoke_itself_or_a_member() {
         ("spiffe://corp/service/cart", "no replica accepts"),
         ("dns:cart.corp", "no replica accepts"),
     ] {
-        let refused = operator.revoke(identity, false).await.expect_err(identity);
-        assert!(refused.to_string().contains(reason), "{refused}");
+        let rejected = operator.revoke(identity, false).await.expect_err(identity);
+        assert!(rejected.to_string().contains(reason), "{rejected}");
     }
     let other = operator.revoke("spiffe://trimtab/replica/2", false).await;
     let other = other.expect("replica 2 is no member");
@@ -199,8 +199,8 @@ async fn instance_of_another_cluster_is_named_only_while_the_registry_may_be_a_m
     // In the first seconds of a registry, all instances may still use the cluster id of an earlier
     // registry.
     cluster.stop(1).await;
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
     let mut cart = RegistrationClient::new(cluster.channel_as(1, "service/cart"));
     let request = DeregisterRequest {
         cluster_id: 0xbad,
@@ -215,13 +215,13 @@ async fn instance_of_another_cluster_is_named_only_while_the_registry_may_be_a_m
             .expect("described")
             .alarms
     };
-    let told = trimtab_tests::alarms::text(&alarms().await);
+    let reported = trimtab_tests::alarms::text(&alarms().await);
     let client = "replica 1: spiffe://trimtab/service/cart at 127.";
-    assert!(told.contains(client), "{told}");
+    assert!(reported.contains(client), "{reported}");
 
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     let options = ChangeOptions::default();
     operator.shift(&[switch], &options).await.expect("switched");
-    let told = trimtab_tests::alarms::text(&alarms().await);
-    assert!(!told.contains(client), "{told}");
+    let reported = trimtab_tests::alarms::text(&alarms().await);
+    assert!(!reported.contains(client), "{reported}");
 }

@@ -30,10 +30,10 @@ async fn options_of_a_change_reach_the_registry() {
     };
     let plain = ChangeOptions::default();
     let other_revision = switch(current.route_revision + 1);
-    let refused = operator.shift(&[other_revision], &plain).await;
-    let refused = refused.expect_err("another revision").to_string();
-    let told = format!("revision {}", current.route_revision);
-    assert!(refused.contains(&told), "{refused}");
+    let rejected = operator.shift(&[other_revision], &plain).await;
+    let rejected = rejected.expect_err("another revision").to_string();
+    let reported = format!("revision {}", current.route_revision);
+    assert!(rejected.contains(&reported), "{rejected}");
 
     let dry_run = ChangeOptions {
         dry_run: true,
@@ -179,14 +179,17 @@ async fn invalid_registration_is_refused_with_its_field() {
         ("ttl", seconds(i64::MAX)),
     ];
     for (field, request) in bad {
-        let words = format!("{request:?}");
-        let refused = cluster
+        let message = format!("{request:?}");
+        let rejected = cluster
             .registration(1)
             .register(request)
             .await
-            .expect_err(&words);
-        assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
-        assert!(refused.message().starts_with(field), "{field}: {refused:?}");
+            .expect_err(&message);
+        assert_eq!(rejected.code(), Code::InvalidArgument, "{rejected:?}");
+        assert!(
+            rejected.message().starts_with(field),
+            "{field}: {rejected:?}"
+        );
     }
     let services = cluster.operator().list_services().await.expect("list");
     assert_eq!(services.services, vec![]);
@@ -318,19 +321,19 @@ async fn invalid_shift_is_refused_with_its_field() {
         ),
     ];
     for (code, word, request) in bad {
-        let words = format!("{request:?}");
-        let refused = cluster.routing(1).shift(request).await.expect_err(&words);
-        assert_eq!(refused.code(), code, "{refused:?}");
-        assert!(refused.message().contains(word), "{word}: {refused:?}");
+        let message = format!("{request:?}");
+        let rejected = cluster.routing(1).shift(request).await.expect_err(&message);
+        assert_eq!(rejected.code(), code, "{rejected:?}");
+        assert!(rejected.message().contains(word), "{word}: {rejected:?}");
     }
     assert_eq!(weights(&cluster, "catalog").await, before);
     let unknown = GetRouteRequest {
         service: "basket".to_owned(),
     };
-    let refused = cluster
+    let rejected = cluster
         .routing(1)
         .get_route(unknown)
         .await
         .expect_err("unknown");
-    assert_eq!(refused.code(), Code::NotFound);
+    assert_eq!(rejected.code(), Code::NotFound);
 }

@@ -85,8 +85,8 @@ async fn view_above_4_mib_reaches_xds_client_with_the_documented_limit() {
         linearizable: true,
         known_revision: 0,
     };
-    let refused = cluster.discovery(1).resolve(request()).await;
-    assert_eq!(refused.expect_err("too large").code(), Code::OutOfRange);
+    let rejected = cluster.discovery(1).resolve(request()).await;
+    assert_eq!(rejected.expect_err("too large").code(), Code::OutOfRange);
     let discovery = cluster.discovery(1);
     let mut discovery = discovery.max_decoding_message_size(RECEIVE_BYTES_MAX);
     discovery.resolve(request()).await.expect("a view");

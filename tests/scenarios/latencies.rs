@@ -5,15 +5,15 @@ use std::time::Duration;
 use tonic::Code;
 use trimtab_client::Client;
 use trimtab_proto::latency::{BUCKETS, Latencies};
-use trimtab_proto::v1::watch_request::Kind as Ask;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
 use trimtab_proto::v1::{GroupLoad, LoadReports};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::watch_stream::Watch;
 
-fn report(latency_buckets: Vec<u32>, errors: u64) -> Ask {
-    Ask::LoadReports(LoadReports {
+fn report(latency_buckets: Vec<u32>, errors: u64) -> RequestKind {
+    RequestKind::LoadReports(LoadReports {
         loads: vec![GroupLoad {
             service: "catalog".to_owned(),
             group: "v1".to_owned(),
@@ -44,7 +44,7 @@ async fn latencies_are_merged_over_callers_and_replicas() {
     for (replica, count, took, errors) in loads {
         let mut watch = Watch::open(&cluster, replica, &format!("w{replica}")).await;
         watch.follow("catalog", 1).await;
-        watch.ask(report(requests(count, took), errors)).await;
+        watch.send(report(requests(count, took), errors)).await;
         watches.push(watch);
     }
     let operator = cluster.operator();
@@ -60,9 +60,9 @@ async fn latencies_are_merged_over_callers_and_replicas() {
     .await;
     let group = status.group("v1").expect("a group");
     assert_eq!(group.errors, 3);
-    let near = |told: Option<Duration>, true_one: Duration| {
-        let ratio = told.expect("a latency").as_secs_f64() / true_one.as_secs_f64();
-        assert!((0.5..1.5).contains(&ratio), "{told:?} for {true_one:?}");
+    let near = |reported: Option<Duration>, true_one: Duration| {
+        let ratio = reported.expect("a latency").as_secs_f64() / true_one.as_secs_f64();
+        assert!((0.5..1.5).contains(&ratio), "{reported:?} for {true_one:?}");
     };
     near(group.latency_p50(), fast);
     near(group.latency_p99(), slow);
@@ -75,11 +75,11 @@ async fn more_counts_than_there_are_buckets_are_refused() {
     let mut watch = Watch::open(&cluster, 1, "w").await;
     watch.subscribe("catalog", None).await;
     watch.next_view().await;
-    watch.ask(report(vec![1; BUCKETS + 1], 0)).await;
-    let refused = watch.next_result().await.expect_err("too many");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    let words = "load_reports.loads.latency_buckets must have at most 62, but is \"63 counts\"";
-    assert!(refused.message().contains(words), "{refused:?}");
+    watch.send(report(vec![1; BUCKETS + 1], 0)).await;
+    let rejected = watch.next_result().await.expect_err("too many");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    let message = "load_reports.loads.latency_buckets must have at most 62, but is \"63 counts\"";
+    assert!(rejected.message().contains(message), "{rejected:?}");
 }
 
 /// The operator reads the latencies that the client crate measures.

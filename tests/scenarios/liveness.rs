@@ -16,13 +16,13 @@ use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 
 /// A keepalive stream. The test sends its messages.
-struct Renewals {
+struct KeepaliveStream {
     requests: mpsc::Sender<KeepaliveRequest>,
     responses: Streaming<KeepaliveResponse>,
 }
 
-impl Renewals {
-    async fn open(cluster: &Cluster, replica: u64) -> Renewals {
+impl KeepaliveStream {
+    async fn open(cluster: &Cluster, replica: u64) -> KeepaliveStream {
         let (requests, receiver) = mpsc::channel(4);
         let responses = cluster
             .registration(replica)
@@ -30,7 +30,7 @@ impl Renewals {
             .await
             .expect("a keepalive stream")
             .into_inner();
-        Renewals {
+        KeepaliveStream {
             requests,
             responses,
         }
@@ -65,8 +65,8 @@ fn lease_of(instance: &str, lease: u64) -> LeaseRef {
 }
 
 async fn register(cluster: &Cluster, instance: &str) -> LeaseRef {
-    let answer = cluster.register(1, "catalog", "v1", instance).await;
-    lease_of(instance, answer.lease)
+    let response = cluster.register(1, "catalog", "v1", instance).await;
+    lease_of(instance, response.lease)
 }
 
 async fn register_for(cluster: &Cluster, instance: &str, seconds: i64) -> LeaseRef {
@@ -81,8 +81,8 @@ async fn register_for(cluster: &Cluster, instance: &str, seconds: i64) -> LeaseR
         ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
         ..RegisterRequest::default()
     };
-    let answer = cluster.registration(1).register(request).await;
-    lease_of(instance, answer.expect("registered").into_inner().lease)
+    let response = cluster.registration(1).register(request).await;
+    lease_of(instance, response.expect("registered").into_inner().lease)
 }
 
 fn status_of(status: &DescribeResponse, instance: &str) -> Option<InstanceStatus> {
@@ -115,9 +115,9 @@ async fn broken_keepalive_stream_marks_suspect_unless_another_replica_gets_keepa
 
     // Use every replica, so that at least one is a follower.
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
-        let mut old = Renewals::open(&cluster, from).await;
+        let mut old = KeepaliveStream::open(&cluster, from).await;
         old.renew(&[moved.clone(), dead.clone()]).await;
-        let mut new = Renewals::open(&cluster, to).await;
+        let mut new = KeepaliveStream::open(&cluster, to).await;
         new.renew(std::slice::from_ref(&moved)).await;
         drop(old);
         // Both instances used the stream that broke. When one is SUSPECT, the leader has checked
@@ -130,7 +130,7 @@ async fn broken_keepalive_stream_marks_suspect_unless_another_replica_gets_keepa
         );
 
         // A SUSPECT instance becomes READY when it sends a keepalive.
-        let mut back = Renewals::open(&cluster, to).await;
+        let mut back = KeepaliveStream::open(&cluster, to).await;
         back.renew(std::slice::from_ref(&dead)).await;
         until(&cluster, "dead", Some(InstanceStatus::Ready)).await;
     }
@@ -183,27 +183,27 @@ async fn instance_without_keepalives_is_suspect_then_removed_and_told_on_return(
     let cluster = Cluster::start(1).await;
     let alive = register(&cluster, "alive").await;
     let short = register_for(&cluster, "short", 3).await;
-    let mut stream = Renewals::open(&cluster, 1).await;
-    let answer = stream.renew(&[alive.clone(), short.clone()]).await;
-    assert_eq!(answer.lost, []);
+    let mut stream = KeepaliveStream::open(&cluster, 1).await;
+    let response = stream.renew(&[alive.clone(), short.clone()]).await;
+    assert_eq!(response.lost, []);
 
     until(&cluster, "short", Some(InstanceStatus::Suspect)).await;
     let status = until(&cluster, "short", None).await;
     assert_eq!(status_of(&status, "alive"), Some(InstanceStatus::Ready));
 
-    let answer = stream.renew(&[alive, short.clone()]).await;
-    assert_eq!(answer.lost, vec![short.clone()]);
+    let response = stream.renew(&[alive, short.clone()]).await;
+    assert_eq!(response.lost, vec![short.clone()]);
     let late = SetStatusRequest {
         lease: Some(short.clone()),
         status: WireStatus::Ready.into(),
         ..SetStatusRequest::default()
     };
-    let refused = cluster
+    let rejected = cluster
         .registration(1)
         .set_status(late)
         .await
         .expect_err("the lease has ended");
-    assert_eq!(refused.code(), Code::NotFound);
+    assert_eq!(rejected.code(), Code::NotFound);
     let leave = DeregisterRequest {
         lease: Some(short),
         ..DeregisterRequest::default()
@@ -228,15 +228,15 @@ async fn election_removes_no_instance() {
         .into_iter()
         .find(|id| *id != leader)
         .expect("three replicas");
-    let mut stream = Renewals::open(&cluster, other).await;
+    let mut stream = KeepaliveStream::open(&cluster, other).await;
     stream.renew(&leases).await;
     cluster.stop(leader).await;
     // Send keepalives at the required interval during the election. No lease may be lost.
     let mut ticks = tokio::time::interval(Duration::from_millis(500));
     for _ in 0..12 {
         ticks.tick().await;
-        let answer = stream.renew(&leases).await;
-        assert_eq!((answer.lost, answer.retire), (vec![], vec![]));
+        let response = stream.renew(&leases).await;
+        assert_eq!((response.lost, response.retire), (vec![], vec![]));
     }
     let status = cluster
         .operator()
@@ -253,9 +253,9 @@ async fn teardown_reaches_instances_at_every_replica() {
     let mut leaving = Vec::new();
     for replica in cluster.running() {
         let instance = format!("old-{replica}");
-        let answer = cluster.register(1, "catalog", "v0", &instance).await;
-        let lease = lease_of(&instance, answer.lease);
-        let mut stream = Renewals::open(&cluster, replica).await;
+        let response = cluster.register(1, "catalog", "v0", &instance).await;
+        let lease = lease_of(&instance, response.lease);
+        let mut stream = KeepaliveStream::open(&cluster, replica).await;
         stream.renew(std::slice::from_ref(&lease)).await;
         leaving.push((lease, stream));
     }
@@ -299,7 +299,7 @@ async fn stopping_replica_marks_no_instance_suspect() {
     let mut cluster = Cluster::start(3).await;
     let lease = register(&cluster, "a").await;
     let leader = cluster.leader().await;
-    let mut stream = Renewals::open(&cluster, leader).await;
+    let mut stream = KeepaliveStream::open(&cluster, leader).await;
     stream.renew(std::slice::from_ref(&lease)).await;
     cluster.stop(leader).await;
     assert!(stream.next().await.going_away);
@@ -308,7 +308,7 @@ async fn stopping_replica_marks_no_instance_suspect() {
     // leader still checks leases.
     let other = cluster.running()[0];
     let broken = cluster.register(other, "catalog", "v1", "broken").await;
-    let mut short = Renewals::open(&cluster, other).await;
+    let mut short = KeepaliveStream::open(&cluster, other).await;
     short.renew(&[lease_of("broken", broken.lease)]).await;
     drop(short);
     let status = until(&cluster, "broken", Some(InstanceStatus::Suspect)).await;
@@ -319,7 +319,7 @@ async fn stopping_replica_marks_no_instance_suspect() {
 async fn keepalive_that_reaches_no_leader_gets_no_success() {
     let mut cluster = Cluster::start(3).await;
     let lease = register(&cluster, "a").await;
-    let mut stream = Renewals::open(&cluster, 3).await;
+    let mut stream = KeepaliveStream::open(&cluster, 3).await;
     stream.renew(std::slice::from_ref(&lease)).await;
     for id in 1..=2 {
         cluster.stop(id).await;
@@ -330,21 +330,21 @@ async fn keepalive_that_reaches_no_leader_gets_no_success() {
     };
     // The last replica may still be the leader, and may answer, until it notices that the quorum is
     // lost.
-    let refused = loop {
+    let rejected = loop {
         stream.requests.send(request.clone()).await.expect("open");
         match stream.responses.next().await.expect("an answer") {
             Ok(_) => {}
             Err(status) => break status,
         }
     };
-    assert_eq!(refused.code(), Code::Unavailable);
-    assert!(refused.message().contains("another"), "{refused:?}");
+    assert_eq!(rejected.code(), Code::Unavailable);
+    assert!(rejected.message().contains("another"), "{rejected:?}");
     // The instance must not be SUSPECT when the other replicas are back.
     for id in 1..=2 {
-        cluster.start_again(id).await;
+        cluster.restart(id).await;
     }
-    cluster.all_ready().await;
-    let mut other = Renewals::open(&cluster, 1).await;
+    cluster.wait_until_all_ready().await;
+    let mut other = KeepaliveStream::open(&cluster, 1).await;
     other.renew(std::slice::from_ref(&lease)).await;
     let status = until(&cluster, "a", Some(InstanceStatus::Ready)).await;
     assert_eq!(status.instances.len(), 1);
@@ -356,7 +356,7 @@ async fn leader_without_quorum_reports_no_lease_as_lost() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let unknown = [lease_of("a", 7)];
-    let mut stream = Renewals::open(&cluster, leader).await;
+    let mut stream = KeepaliveStream::open(&cluster, leader).await;
     assert_eq!(stream.renew(&unknown).await.lost, unknown);
 
     for id in (1..=3).filter(|id| *id != leader) {
@@ -367,6 +367,6 @@ async fn leader_without_quorum_reports_no_lease_as_lost() {
         ..KeepaliveRequest::default()
     };
     stream.requests.send(request).await.expect("open");
-    let answer = stream.responses.next().await.expect("an answer");
-    assert_eq!(answer.expect_err("refused").code(), Code::Unavailable);
+    let response = stream.responses.next().await.expect("an answer");
+    assert_eq!(response.expect_err("refused").code(), Code::Unavailable);
 }

@@ -37,23 +37,23 @@ async fn register(cluster: &Cluster, zone: &str, count: u64) -> Vec<LeaseRef> {
             }),
             ..RegisterRequest::default()
         };
-        let answer = cluster.registration(1).register(request).await;
+        let response = cluster.registration(1).register(request).await;
         leases.push(LeaseRef {
             service: "catalog".to_owned(),
             instance_id: id,
-            lease: answer.expect("registered").into_inner().lease,
+            lease: response.expect("registered").into_inner().lease,
         });
     }
     leases
 }
 
 /// Sends keepalives through one replica in the background, until this value is dropped.
-struct Renewing(tokio::task::JoinHandle<()>);
+struct KeepaliveTask(tokio::task::JoinHandle<()>);
 
-impl Renewing {
-    async fn start(cluster: &Cluster, replica: u64, leases: &[LeaseRef]) -> Renewing {
+impl KeepaliveTask {
+    async fn start(cluster: &Cluster, replica: u64, leases: &[LeaseRef]) -> KeepaliveTask {
         let (requests, receiver) = mpsc::channel(4);
-        let mut answers: Streaming<KeepaliveResponse> = cluster
+        let mut responses: Streaming<KeepaliveResponse> = cluster
             .registration(replica)
             .keepalive(ReceiverStream::new(receiver))
             .await
@@ -65,11 +65,11 @@ impl Renewing {
         };
         let mut renew = async move || {
             requests.send(request.clone()).await.expect("open");
-            let answer = answers.next().await.expect("open").expect("no error");
-            assert_eq!(answer.lost, Vec::new());
+            let response = responses.next().await.expect("open").expect("no error");
+            assert_eq!(response.lost, Vec::new());
         };
         renew().await;
-        Renewing(tokio::spawn(async move {
+        KeepaliveTask(tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(500)).await;
                 renew().await;
@@ -78,7 +78,7 @@ impl Renewing {
     }
 }
 
-impl Drop for Renewing {
+impl Drop for KeepaliveTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -92,7 +92,7 @@ fn ready(status: &DescribeResponse) -> usize {
 }
 
 async fn status_at(cluster: &Cluster, replica: u64) -> DescribeResponse {
-    let status = cluster.operator_of(replica).describe("catalog").await;
+    let status = cluster.operator_for(replica).describe("catalog").await;
     status.expect("described")
 }
 
@@ -120,8 +120,8 @@ async fn expiry_of_a_whole_zone_is_held_back_and_reported_by_every_replica() {
     let others = register(&cluster, "b", 8).await;
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
-    let _renewing = Renewing::start(&cluster, leader, &others).await;
-    drop(Renewing::start(&cluster, follower, &lost).await);
+    let _renewing = KeepaliveTask::start(&cluster, leader, &others).await;
+    drop(KeepaliveTask::start(&cluster, follower, &lost).await);
 
     for replica in cluster.running() {
         let status = eventually(
@@ -137,21 +137,21 @@ async fn expiry_of_a_whole_zone_is_held_back_and_reported_by_every_replica() {
         .await;
         assert_eq!((status.instances.len(), ready(&status)), (12, 8));
         check(&status.mass_expiries, follower);
-        let words = alarms::text(&status.alarms);
-        assert!(words.contains("4 of 4 instances in zone a"), "{words}");
+        let message = alarms::text(&status.alarms);
+        assert!(message.contains("4 of 4 instances in zone a"), "{message}");
 
-        let operator = cluster.operator_of(replica);
+        let operator = cluster.operator_for(replica);
         let all = operator.cluster_status().await.expect("status");
-        let words = alarms::text(&all.alarms);
-        assert!(words.contains("service catalog: 4 of 4"), "{words}");
-        for told in &all.replicas {
-            assert_eq!((told.leases, told.suspect), (12, 4), "{told:?}");
-            let expected = usize::from(told.id == leader);
-            assert_eq!(told.mass_expiries.len(), expected, "{told:?}");
+        let message = alarms::text(&all.alarms);
+        assert!(message.contains("service catalog: 4 of 4"), "{message}");
+        for reported in &all.replicas {
+            assert_eq!((reported.leases, reported.suspect), (12, 4), "{reported:?}");
+            let expected = usize::from(reported.id == leader);
+            assert_eq!(reported.mass_expiries.len(), expected, "{reported:?}");
         }
     }
 
-    let _back = Renewing::start(&cluster, follower, &lost).await;
+    let _back = KeepaliveTask::start(&cluster, follower, &lost).await;
     let status = eventually(
         "all to be READY",
         async || status_at(&cluster, follower).await,

@@ -27,7 +27,7 @@ use trimtab_tests::harness::Harness;
 
 /// The time limit for one attempt, longer than an election. After it, the writer tries the next
 /// replica.
-const ATTEMPT: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Registers one instance after another until it is stopped. Repeats each registration at the next
 /// replica until it is acknowledged. A repeated registration has the same result as a single one.
@@ -63,7 +63,7 @@ impl Writer {
     }
 
     /// Waits until more than 10 further registrations are acknowledged.
-    async fn goes_on(&self) {
+    async fn wait_for_progress(&self) {
         let before = self.count.load(Ordering::Relaxed);
         let now = async || self.count.load(Ordering::Relaxed);
         eventually("more writes", now, |now| *now > before + 10).await;
@@ -95,7 +95,10 @@ async fn register(at: &str, id: &str) -> Option<()> {
         };
         client.register(request).await.ok().map(|_| ())
     };
-    tokio::time::timeout(ATTEMPT, attempt).await.ok().flatten()
+    tokio::time::timeout(ATTEMPT_TIMEOUT, attempt)
+        .await
+        .ok()
+        .flatten()
 }
 
 /// Watches a service. Checks that the revision and the number of instances never decrease.
@@ -138,7 +141,7 @@ impl Follower {
 
 /// The ids of the instances that a replica returns.
 async fn served(cluster: &Cluster, id: u64) -> BTreeSet<String> {
-    let view = cluster.operator_of(id).resolve("catalog", false).await;
+    let view = cluster.operator_for(id).resolve("catalog", false).await;
     let instances = view
         .map(|resolved| resolved.view.instances)
         .unwrap_or_default();
@@ -175,7 +178,7 @@ async fn a_replica_gets_a_vote_right_after_it_was_taken_in() {
         join_all(registered).await;
     }
     let address = cluster.reserve(2).to_string();
-    let starting = tokio::spawn(Node::start(cluster.joining(2)));
+    let starting = tokio::spawn(Node::start(cluster.join_config(2)));
     let operator = cluster.operator();
     eventually(
         "the new replica to join the cluster",
@@ -230,8 +233,8 @@ async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
         .await
         .expect("removed");
     assert!(!removed.members().voters.contains(&leader), "{removed:?}");
-    let why = cluster.ended(leader).await;
-    assert!(why.contains("was removed from the cluster"), "{why}");
+    let reason = cluster.wait_for_exit(leader).await;
+    assert!(reason.contains("was removed from the cluster"), "{reason}");
     let again = operator
         .remove_replica(leader, false)
         .await
@@ -245,9 +248,9 @@ async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
         .await
         .expect("removed");
     assert_eq!(removed.members().voters, [last]);
-    let refused = operator.remove_replica(last, true).await;
-    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
-    cluster.ended(other).await;
+    let rejected = operator.remove_replica(last, true).await;
+    assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
+    cluster.wait_for_exit(other).await;
 
     let acknowledged = writer.stop().await;
     assert!(acknowledged.len() > 20, "{}", acknowledged.len());
@@ -266,16 +269,16 @@ async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_fo
     assert_eq!(learners, [false, true]);
 
     // The learner serves reads and watches, and forwards writes.
-    let follower = Follower::start(&cluster.operator_of(2), "reader");
+    let follower = Follower::start(&cluster.operator_for(2), "reader");
     cluster.register(2, "catalog", "v1", "a").await;
     assert!(served(&cluster, 2).await.contains("a"));
-    let exact = cluster.operator_of(2).resolve("catalog", true).await;
+    let exact = cluster.operator_for(2).resolve("catalog", true).await;
     assert_eq!(exact.expect("there is a quorum").instances.len(), 1);
 
     // With two voters, the loss of one replica would block writes. The loss of a learner does not.
     cluster.stop(2).await;
     cluster.register(1, "catalog", "v1", "b").await;
-    cluster.start_again(2).await;
+    cluster.restart(2).await;
     all_serve(&cluster, &["a".to_owned(), "b".to_owned()]).await;
     eventually(
         "the watch to continue",
@@ -286,12 +289,12 @@ async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_fo
     follower.stop().await;
 
     // Without the voter, the learner elects no leader, and reports that it has no quorum.
-    let refused = cluster.operator().transfer_leadership(Some(2)).await;
-    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
+    let rejected = cluster.operator().transfer_leadership(Some(2)).await;
+    assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
     cluster.stop(1).await;
     let alone = eventually(
         "the learner to notice that there is no leader",
-        async || cluster.operator_of(2).cluster_status().await,
+        async || cluster.operator_for(2).cluster_status().await,
         |status| status.as_ref().is_ok_and(|status| !status.has_quorum),
     )
     .await;
@@ -328,9 +331,9 @@ async fn replica_that_lost_its_disk_votes_again_after_remove_add_and_promote() {
             .count()
     };
     eventually("both to miss replica 3", noticed, |count| *count == 2).await;
-    let refused = operator.remove_replica(1, false).await;
-    let Err(Error::Refused(words)) = refused else {
-        panic!("{refused:?}");
+    let rejected = operator.remove_replica(1, false).await;
+    let Err(Error::Rejected(words)) = rejected else {
+        panic!("{rejected:?}");
     };
     assert!(words.message.contains("replica 3"), "{words}");
 }
@@ -346,10 +349,10 @@ async fn rolling_restart_of_all_replicas_loses_no_write() {
     let follower = Follower::start(&operator, "follower");
     for id in 1..=3 {
         cluster.stop(id).await;
-        writer.goes_on().await;
-        cluster.start_again(id).await;
-        cluster.all_ready().await;
-        writer.goes_on().await;
+        writer.wait_for_progress().await;
+        cluster.restart(id).await;
+        cluster.wait_until_all_ready().await;
+        writer.wait_for_progress().await;
     }
     let leader = cluster.leader().await;
     let next = leader % 3 + 1;
@@ -372,9 +375,9 @@ async fn a_replica_that_was_removed_while_it_was_off_finds_out_when_it_starts() 
     cluster.stop(3).await;
     let removed = operator.remove_replica(3, false).await.expect("removed");
     assert_eq!(removed.members().voters, [1, 2]);
-    cluster.start_again(3).await;
-    let why = cluster.ended(3).await;
-    assert!(why.contains("was removed from the cluster"), "{why}");
+    cluster.restart(3).await;
+    let reason = cluster.wait_for_exit(3).await;
+    assert!(reason.contains("was removed from the cluster"), "{reason}");
     // The cluster does not add this replica again.
     cluster.register(1, "catalog", "v1", "a").await;
     assert_eq!(cluster.status(1).await.len(), 2);
@@ -383,11 +386,11 @@ async fn a_replica_that_was_removed_while_it_was_off_finds_out_when_it_starts() 
 /// Sends a heartbeat of a later term to replica 1, with a valid certificate of the sender.
 async fn send_heartbeat(cluster: &Cluster, from: u64) -> Result<(), Status> {
     let mut peer = PeerClient::new(cluster.channel_as(1, &format!("replica/{from}")));
-    let asked = IdentifyRequest {
+    let requested = IdentifyRequest {
         replica_id: from,
         disk_id: 99,
     };
-    let receiver = peer.identify(asked).await?.into_inner();
+    let receiver = peer.identify(requested).await?.into_inner();
     let message = Message {
         msg_type: MessageType::MsgHeartbeat as i32,
         from,
@@ -416,8 +419,8 @@ async fn raft_messages_of_replicas_that_are_no_members_are_refused() {
     cluster.stop(3).await;
     operator.remove_replica(3, false).await.expect("removed");
     for from in [3, 9] {
-        let refused = send_heartbeat(&cluster, from).await.expect_err("refused");
-        assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+        let rejected = send_heartbeat(&cluster, from).await.expect_err("refused");
+        assert_eq!(rejected.code(), Code::InvalidArgument, "{rejected}");
     }
     assert!(
         cluster
@@ -434,12 +437,12 @@ async fn replica_accepts_the_only_other_member_although_it_does_not_know_it() {
     cluster.reserve(4);
     cluster.stop(3).await;
     cluster.join(4).await;
-    promote(&cluster.operator_of(4), 4, Some(1)).await;
-    cluster.ended(1).await;
+    promote(&cluster.operator_for(4), 4, Some(1)).await;
+    cluster.wait_for_exit(1).await;
     cluster.register(4, "catalog", "v1", "a").await;
     // Replica 3 knows 1 and 2 as members. Its vote is needed for a leader.
     cluster.stop(2).await;
-    let mut config = cluster.founding(3);
+    let mut config = cluster.initial_member_config(3);
     config.members.remove(&4);
     let node = Node::start(config).await.expect("replica starts");
     let has_it = |served: &BTreeSet<String>| served.contains("a");
@@ -457,15 +460,15 @@ async fn learner_returns_after_the_only_voter_was_replaced() {
     let mut cluster = Cluster::start(1).await;
     cluster.reserve(2);
     // These settings do not name replica 3.
-    let config = cluster.joining(2);
+    let config = cluster.join_config(2);
     cluster.join(2).await;
     cluster.stop(2).await;
     cluster.reserve(3);
     cluster.join(3).await;
-    promote(&cluster.operator_of(3), 3, None).await;
-    let removed = cluster.operator_of(3).remove_replica(1, false).await;
+    promote(&cluster.operator_for(3), 3, None).await;
+    let removed = cluster.operator_for(3).remove_replica(1, false).await;
     removed.expect("removed");
-    cluster.ended(1).await;
+    cluster.wait_for_exit(1).await;
     cluster.register(3, "catalog", "v1", "a").await;
 
     let node = Node::start(config).await.expect("replica starts");
@@ -486,8 +489,8 @@ async fn moved_replica_announces_its_address() {
     let now = cluster.reserve(2);
     assert_ne!(before, now);
     // The other replicas continue without a restart.
-    cluster.start_again(2).await;
-    cluster.all_ready().await;
+    cluster.restart(2).await;
+    cluster.wait_until_all_ready().await;
     cluster.register(1, "catalog", "v1", "a").await;
     all_serve(&cluster, &["a".to_owned()]).await;
     let leader = cluster.leader().await;
@@ -521,7 +524,7 @@ async fn delayed_removal_is_rejected_after_a_newer_membership_change() {
     let status = result.expect_err("the removal is older than the member");
     assert!(status.message().contains("overtaken"), "{status}");
 
-    let removed = cluster.operator_of(1).remove_replica(2, false).await;
+    let removed = cluster.operator_for(1).remove_replica(2, false).await;
     assert!(removed.expect("a new request succeeds").changed);
 
     // Retries stay idempotent once the member is gone.

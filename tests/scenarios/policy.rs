@@ -10,7 +10,7 @@ use trimtab_admin::change::{
 use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
 use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Client, EndpointPicker, Error};
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{self, ChangeKind, Route, ShiftResponse, View};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
@@ -18,7 +18,7 @@ use trimtab_tests::instance::Instance;
 use trimtab_tests::watch_stream::Watch;
 
 /// A policy in which no field has its default value.
-fn every_policy() -> Policy {
+fn non_default_policy() -> Policy {
     Policy {
         fallback: FallbackPolicy::None,
         balancing: Balancing::ConsistentHash,
@@ -75,7 +75,7 @@ async fn catalog() -> Cluster {
 /// Reads views until the route has this revision. Returns the route.
 async fn route_of(watch: &mut Watch, revision: u64) -> v1::Route {
     loop {
-        let Answer::View(update) = watch.next().await else {
+        let ResponseKind::View(update) = watch.next().await else {
             continue;
         };
         let view: View = prost::Message::decode(update.view).expect("a view");
@@ -95,7 +95,7 @@ async fn policy_reaches_callers_at_every_replica() {
         watches.push(watch);
     }
     shift(&cluster, canary(100), None).await.expect("shifted");
-    let changed = shift(&cluster, ShiftTarget::Keep, Some(every_policy())).await;
+    let changed = shift(&cluster, ShiftTarget::Keep, Some(non_default_policy())).await;
     let changed = changed.expect("changed");
     assert_eq!(changed.changes[0].kind(), ChangeKind::Policy);
     for watch in &mut watches {
@@ -123,14 +123,14 @@ async fn policy_reaches_callers_at_every_replica() {
     }
     assert_eq!(
         current(&cluster).await.policy.as_ref().map(Policy::from),
-        Some(every_policy())
+        Some(non_default_policy())
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rollback_goes_back_to_the_policy_even_after_a_restart() {
     let mut cluster = catalog().await;
-    shift(&cluster, canary(100), Some(every_policy()))
+    shift(&cluster, canary(100), Some(non_default_policy()))
         .await
         .expect("shifted");
     let before = current(&cluster).await;
@@ -140,7 +140,7 @@ async fn a_rollback_goes_back_to_the_policy_even_after_a_restart() {
         .expect("switched");
     for id in 1..=3 {
         cluster.stop(id).await;
-        cluster.start_again(id).await;
+        cluster.restart(id).await;
     }
     let target = RollbackTarget::new("catalog", Undo::LastChange);
     let operator = cluster.operator();
@@ -153,17 +153,17 @@ async fn a_rollback_goes_back_to_the_policy_even_after_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_policy_is_refused() {
     let cluster = catalog().await;
-    let refused = shift(&cluster, ShiftTarget::Keep, None).await;
-    let words = refused.expect_err("the shift has no change").to_string();
-    assert!(words.contains("target must be one of"), "{words}");
+    let rejected = shift(&cluster, ShiftTarget::Keep, None).await;
+    let message = rejected.expect_err("the shift has no change").to_string();
+    assert!(message.contains("target must be one of"), "{message}");
     let too_much = Policy {
         subset_size: NonZeroU32::new(10_001),
         ..Policy::default()
     };
-    let refused = shift(&cluster, ShiftTarget::Keep, Some(too_much)).await;
-    let words = refused.expect_err("out of range").to_string();
-    let said = "policy.subset_size must be 0 to 10000, but is \"10001\"";
-    assert!(words.contains(said), "{words}");
+    let rejected = shift(&cluster, ShiftTarget::Keep, Some(too_much)).await;
+    let message = rejected.expect_err("out of range").to_string();
+    let output = "policy.subset_size must be 0 to 10000, but is \"10001\"";
+    assert!(message.contains(output), "{message}");
 }
 
 /// Makes `requests` calls, with or without a key. Returns the number of calls to each instance.

@@ -26,7 +26,9 @@ use trimtab_server::node::Node;
 use trimtab_server::raft::backup::data_dir::StoppedReplica;
 use trimtab_server::raft::backup::file::SnapshotFile;
 use trimtab_server::raft::backup::format;
-use trimtab_server::raft::backup::restore::{REVISION_JUMP, RestoreOptions, SETTLE, restore};
+use trimtab_server::raft::backup::restore::{
+    DEFAULT_SETTLE_TIME, REVISION_BUMP, RestoreOptions, restore,
+};
 use trimtab_server::raft::entry::encode_state;
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
@@ -45,7 +47,7 @@ async fn switch(operator: &AdminClient, group: &str) -> u64 {
         force: true,
         ..ChangeOptions::default()
     };
-    let patient = operator.clone().with_deadline(WAIT_TIMEOUT);
+    let patient = operator.clone().with_timeout(WAIT_TIMEOUT);
     let outcome = patient.shift(&shifts, &options).await.expect("switched");
     outcome.revision
 }
@@ -66,13 +68,13 @@ async fn rollback(operator: &AdminClient) -> u64 {
         force: true,
         ..ChangeOptions::default()
     };
-    let patient = operator.clone().with_deadline(WAIT_TIMEOUT);
+    let patient = operator.clone().with_timeout(WAIT_TIMEOUT);
     let outcome = patient.rollback(&targets, &options).await;
     outcome.expect("rolled back").revision
 }
 
 async fn view(operator: &AdminClient) -> ServiceView {
-    let patient = operator.clone().with_deadline(WAIT_TIMEOUT);
+    let patient = operator.clone().with_timeout(WAIT_TIMEOUT);
     patient.resolve("catalog", true).await.expect("resolved")
 }
 
@@ -81,9 +83,9 @@ fn status_of(view: &ServiceView, id: &str) -> Option<InstanceStatus> {
     found.map(|instance| instance.status())
 }
 
-async fn has_alarm(operator: &AdminClient, words: &str) -> bool {
+async fn has_alarm(operator: &AdminClient, message: &str) -> bool {
     let status = operator.cluster_status().await.expect("answers");
-    alarms::text(&status.alarms).contains(words)
+    alarms::text(&status.alarms).contains(message)
 }
 
 async fn leases(operator: &AdminClient) -> Vec<(String, u64)> {
@@ -106,7 +108,7 @@ async fn save(operator: &AdminClient, allow_stale: bool, path: &Path) -> Snapsho
 
 /// Starts a new cluster with one replica from a snapshot. It has the address of replica `at`, which
 /// callers know.
-async fn begin_anew(
+async fn restore_cluster(
     snapshot: SnapshotFile,
     directory: PathBuf,
     cluster: &Cluster,
@@ -117,12 +119,12 @@ async fn begin_anew(
     let plan = RestoreOptions {
         replica_id: 1,
         advertise: address.to_string(),
-        jump: REVISION_JUMP,
+        revision_bump: REVISION_BUMP,
         settle,
     };
     let from = snapshot.state.registry.applied().index;
     let founded = restore(snapshot, &directory, &plan).expect("restored");
-    assert_eq!(founded.revision.0, from + REVISION_JUMP);
+    assert_eq!(founded.revision.0, from + REVISION_BUMP);
     let node = Node::start(config_at(address, &directory)).await;
     let node = node.expect("starts");
     node.ready().await.expect("serves");
@@ -140,7 +142,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Sends a Raft message of a cluster to a replica. Returns the error code if the replica refuses
 /// it.
-async fn takes_messages(address: &str, to_replica: u64, cluster_id: u64) -> Result<(), Code> {
+async fn send_raft_message(address: &str, to_replica: u64, cluster_id: u64) -> Result<(), Code> {
     let mut peer = PeerClient::connect(format!("http://{address}"))
         .await
         .expect("connected");
@@ -149,8 +151,8 @@ async fn takes_messages(address: &str, to_replica: u64, cluster_id: u64) -> Resu
         cluster_id,
         ..RaftRequest::default()
     };
-    let answer = peer.raft(tokio_stream::iter([request])).await;
-    answer.map(|_| ()).map_err(|status| status.code())
+    let response = peer.raft(tokio_stream::iter([request])).await;
+    response.map(|_| ()).map_err(|status| status.code())
 }
 
 #[cfg(feature = "full")]
@@ -163,7 +165,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let caller = start_caller(&cluster.endpoints(), "catalog").await;
     let switched = switch(&cluster.operator(), "v2").await;
     confirmed(&cluster.operator(), switched).await;
-    caller.reaches("v2").await;
+    caller.wait_for_group("v2").await;
     let before = view(&cluster.operator()).await;
     let leases_before = leases(&cluster.operator()).await;
 
@@ -176,7 +178,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
         }
         cluster.destroy(id);
     }
-    let survivor = cluster.operator_of(3);
+    let survivor = cluster.operator_for(3);
     // Before the survivor notices this, it may append a change to its log and answer that the
     // outcome is unknown. Such a change may take effect later.
     eventually(
@@ -189,11 +191,11 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
         "catalog",
         ShiftTarget::SwitchTo("v1".to_owned()),
     )];
-    let refused = survivor.shift(&shifts, &ChangeOptions::default()).await;
-    let refused = refused.expect_err("no quorum");
-    assert!(matches!(refused, Error::Unavailable { .. }), "{refused}");
-    let refused = survivor.save_snapshot(false).await.expect_err("no quorum");
-    assert!(refused.to_string().contains("SaveSnapshot"), "{refused}");
+    let rejected = survivor.shift(&shifts, &ChangeOptions::default()).await;
+    let rejected = rejected.expect_err("no quorum");
+    assert!(matches!(rejected, Error::Unavailable { .. }), "{rejected}");
+    let rejected = survivor.save_snapshot(false).await.expect_err("no quorum");
+    assert!(rejected.to_string().contains("SaveSnapshot"), "{rejected}");
 
     // The first snapshot has all entries that the survivor has applied. The data directory has all
     // entries of its log.
@@ -208,7 +210,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let snapshot = SnapshotFile::read(&path).expect("a complete file");
     let old_cluster_id = snapshot.header.cluster_id;
 
-    let (node, operator) = begin_anew(
+    let (node, operator) = restore_cluster(
         snapshot,
         files.path().join("new"),
         &cluster,
@@ -219,16 +221,16 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let after = view(&operator).await;
     assert_eq!(after.route, before.route);
     assert_eq!(after.route_revision, before.route_revision);
-    assert!(after.revision > REVISION_JUMP && after.revision > before.revision);
+    assert!(after.revision > REVISION_BUMP && after.revision > before.revision);
     confirmed(&operator, after.revision).await;
 
     // The caller has not stopped. It follows a shift and a rollback.
     let switched = switch(&operator, "v1").await;
     confirmed(&operator, switched).await;
-    caller.reaches("v1").await;
+    caller.wait_for_group("v1").await;
     let rolled_back = rollback(&operator).await;
     confirmed(&operator, rolled_back).await;
-    caller.reaches("v2").await;
+    caller.wait_for_group("v2").await;
     assert_eq!(view(&operator).await.route, before.route);
 
     // The registry refuses a request from an instance of another cluster.
@@ -236,9 +238,9 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
         cluster_id: 0xfeed,
         ..DeregisterRequest::default()
     };
-    let refused = cluster.registration(3).deregister(for_other).await;
+    let rejected = cluster.registration(3).deregister(for_other).await;
     assert_eq!(
-        refused.map_err(|error| error.code()).err(),
+        rejected.map_err(|error| error.code()).err(),
         Some(Code::Unavailable)
     );
 
@@ -253,14 +255,14 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
         cluster.address(3).to_string(),
         cluster.address(1).to_string(),
     );
-    let refused = takes_messages(&there, 1, old_cluster_id).await;
-    assert_eq!(refused, Err(Code::InvalidArgument));
-    let refused = takes_messages(&here, 1, 0xfeed).await;
-    assert_eq!(refused, Err(Code::InvalidArgument));
+    let rejected = send_raft_message(&there, 1, old_cluster_id).await;
+    assert_eq!(rejected, Err(Code::InvalidArgument));
+    let rejected = send_raft_message(&here, 1, 0xfeed).await;
+    assert_eq!(rejected, Err(Code::InvalidArgument));
     let rolled_back = rollback(&operator).await;
     confirmed(&operator, rolled_back).await;
-    caller.reaches("v1").await;
-    let status = cluster.operator_of(1).cluster_status().await;
+    caller.wait_for_group("v1").await;
+    let status = cluster.operator_for(1).cluster_status().await;
     let status = status.expect("answers");
     assert!(!status.has_quorum);
     let other = status.replicas.iter().find(|replica| replica.id == 3);
@@ -278,7 +280,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     for id in ["a", "b"] {
         assert_eq!(status_of(&last, id), Some(InstanceStatus::Ready));
     }
-    caller.end_without_failure().await;
+    caller.stop_and_assert_no_failures().await;
     ghost.shutdown().await;
     node.shutdown().await;
 }
@@ -299,38 +301,45 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
     // After the backup: a new service, a new instance, and a switch that callers follow.
     let _late = instance(&cluster.endpoints(), "late", "v1", "l").await;
     let late_caller = start_caller(&cluster.endpoints(), "late").await;
-    late_caller.reaches("v1").await;
+    late_caller.wait_for_group("v1").await;
     let _third = instance(&cluster.endpoints(), "catalog", "v2", "c").await;
     let lost = switch(&operator, "v2").await;
     confirmed(&operator, lost).await;
-    caller.reaches("v2").await;
+    caller.wait_for_group("v2").await;
     for id in 1..=3 {
         cluster.stop(id).await;
         cluster.destroy(id);
     }
 
-    let (node, operator) = begin_anew(backup, files.path().join("new"), &cluster, 2, SETTLE).await;
+    let (node, operator) = restore_cluster(
+        backup,
+        files.path().join("new"),
+        &cluster,
+        2,
+        DEFAULT_SETTLE_TIME,
+    )
+    .await;
     // Instances that the backup does not have register again before any caller gets a view. No call
     // fails in the meantime.
     let after = view(&operator).await;
     assert_eq!(after.route, saved.route);
     assert_eq!(status_of(&after, "c"), Some(InstanceStatus::Ready));
     confirmed(&operator, after.revision).await;
-    caller.reaches("v1").await;
-    late_caller.reaches("v1").await;
-    late_caller.end_without_failure().await;
+    caller.wait_for_group("v1").await;
+    late_caller.wait_for_group("v1").await;
+    late_caller.stop_and_assert_no_failures().await;
     // A change that expects the lost route is refused. A change that expects the restored route
     // succeeds.
     let mut shift = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     shift.expected_route_revision = Some(lost);
     let options = ChangeOptions::default();
-    let refused = operator.shift(&[shift.clone()], &options).await;
-    assert!(refused.is_err());
+    let rejected = operator.shift(&[shift.clone()], &options).await;
+    assert!(rejected.is_err());
     shift.expected_route_revision = Some(saved.route_revision);
     let shifted = operator.shift(&[shift], &options).await.expect("shifted");
     confirmed(&operator, shifted.revision).await;
-    caller.reaches("v2").await;
-    caller.end_without_failure().await;
+    caller.wait_for_group("v2").await;
+    caller.stop_and_assert_no_failures().await;
     node.shutdown().await;
 }
 
@@ -351,16 +360,23 @@ async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
     let backup = save(&operator, false, &files.path().join("backup")).await;
     let switched = switch(&operator, "v3").await;
     confirmed(&operator, switched).await;
-    caller.reaches("v3").await;
+    caller.wait_for_group("v3").await;
     drop(old);
     cluster.stop(1).await;
     cluster.destroy(1);
 
-    let before = caller.answered_by("v2");
-    let (node, operator) = begin_anew(backup, files.path().join("new"), &cluster, 1, SETTLE).await;
+    let before = caller.served_by("v2");
+    let (node, operator) = restore_cluster(
+        backup,
+        files.path().join("new"),
+        &cluster,
+        1,
+        DEFAULT_SETTLE_TIME,
+    )
+    .await;
     let restored = view(&operator).await;
     confirmed(&operator, restored.revision).await;
-    caller.reaches("v3").await;
+    caller.wait_for_group("v3").await;
     let status = operator.describe("catalog").await.expect("described");
     assert_eq!(status.route().weights_by_group(), weights);
     let alarm = status.alarms[0].to_string();
@@ -372,13 +388,13 @@ async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
         |view| status_of(view, "a").is_none(),
     )
     .await;
-    caller.reaches("v3").await;
+    caller.wait_for_group("v3").await;
     assert_eq!(
-        caller.answered_by("v2"),
+        caller.served_by("v2"),
         before,
         "the rejected release must get no call"
     );
-    caller.end_without_failure().await;
+    caller.stop_and_assert_no_failures().await;
     node.shutdown().await;
 }
 
@@ -404,12 +420,12 @@ async fn a_snapshot_is_saved_at_any_replica_while_writes_go_on() {
         // Register through another replica than the one that saves the snapshot.
         let through = id % 3 + 1;
         let mark = format!("mark-{id}");
-        let answer = cluster.register(through, "marked", "v1", &mark).await;
+        let response = cluster.register(through, "marked", "v1", &mark).await;
         let path = files.path().join(id.to_string());
-        let saved = save(&cluster.operator_of(id), false, &path).await;
+        let saved = save(&cluster.operator_for(id), false, &path).await;
         assert_eq!(saved.header.saved_by, id);
         assert_eq!(saved.header.source(), SnapshotFileSource::Quorum);
-        assert!(saved.state.registry.applied().index >= answer.revision);
+        assert!(saved.state.registry.applied().index >= response.revision);
         assert_eq!(saved.state.membership.len(), 3);
         let marked = saved
             .state
@@ -441,35 +457,35 @@ async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_wi
         cluster.stop(id).await;
     }
     let new = files.path().join("new");
-    let (node, operator) = begin_anew(backup, new.clone(), &cluster, 2, Duration::ZERO).await;
+    let (node, operator) = restore_cluster(backup, new.clone(), &cluster, 2, Duration::ZERO).await;
     let switched = switch(&operator, "v2").await;
     confirmed(&operator, switched).await;
-    caller.reaches("v2").await;
+    caller.wait_for_group("v2").await;
 
     // Two old replicas are started by mistake. They have a quorum, and another route. Then the new
     // registry restarts, so that callers try all endpoints.
     for id in [1, 3] {
-        cluster.start_again(id).await;
+        cluster.restart(id).await;
     }
-    cluster.all_ready().await;
+    cluster.wait_until_all_ready().await;
     node.shutdown().await;
     let node = Node::start(config_at(cluster.address(2), &new)).await;
     let node = node.expect("starts again");
     node.ready().await.expect("serves");
-    let before = caller.answered_by("v1");
+    let before = caller.served_by("v1");
     confirmed(&operator, switched).await;
-    caller.reaches("v2").await;
+    caller.wait_for_group("v2").await;
     assert_eq!(
-        caller.answered_by("v1"),
+        caller.served_by("v1"),
         before,
         "no call may follow the old registry"
     );
 
     // When only the old registry answers at the endpoints, callers follow it.
     node.shutdown().await;
-    cluster.start_again(2).await;
-    caller.reaches("v1").await;
-    caller.end_without_failure().await;
+    cluster.restart(2).await;
+    caller.wait_for_group("v1").await;
+    caller.stop_and_assert_no_failures().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -486,12 +502,12 @@ async fn a_restored_cluster_grows_to_three_and_bears_the_loss_of_its_first_repli
     let plan = RestoreOptions {
         replica_id: 1,
         advertise: cluster.address(1).to_string(),
-        jump: REVISION_JUMP,
+        revision_bump: REVISION_BUMP,
         settle: Duration::ZERO,
     };
     restore(backup, &cluster.data_dir(1), &plan).expect("restored");
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
 
     for id in [2, 3] {
         cluster.reserve(id);
@@ -507,7 +523,7 @@ async fn a_restored_cluster_grows_to_three_and_bears_the_loss_of_its_first_repli
     cluster.stop(1).await;
     cluster.destroy(1);
     let rolled_back = rollback(&cluster.operator()).await;
-    assert!(rolled_back > REVISION_JUMP);
+    assert!(rolled_back > REVISION_BUMP);
     let kept = cluster.operator().history("catalog", None).await;
     let (kept, history) = (
         kept.expect("history").changes,

@@ -36,9 +36,15 @@ async fn batch_registration_refuses_only_the_invalid_instances() {
             .map(|number| request(&format!("i{replica}-{number}")))
             .collect();
         requests[7] = request("NOT-A-NAME");
-        let asked = RegisterBatchRequest { requests };
-        let answer = cluster.registration(replica).register_batch(asked).await;
-        let results = answer.expect("the batch is accepted").into_inner().results;
+        let requested = RegisterBatchRequest { requests };
+        let response = cluster
+            .registration(replica)
+            .register_batch(requested)
+            .await;
+        let results = response
+            .expect("the batch is accepted")
+            .into_inner()
+            .results;
         assert_eq!(results.len(), 40);
         let mut last = 0;
         for (place, result) in results.into_iter().enumerate() {
@@ -61,9 +67,9 @@ async fn batch_registration_refuses_only_the_invalid_instances() {
     }
     for count in [0, 1_001] {
         let requests = vec![request("i"); count];
-        let asked = RegisterBatchRequest { requests };
-        let refused = cluster.registration(1).register_batch(asked).await;
-        let status = refused.expect_err("none, or too many");
+        let requested = RegisterBatchRequest { requests };
+        let rejected = cluster.registration(1).register_batch(requested).await;
+        let status = rejected.expect_err("none, or too many");
         assert_eq!(status.code(), tonic::Code::InvalidArgument);
     }
 }
@@ -79,11 +85,11 @@ async fn instances_of_one_batch_have_separate_leases() {
     };
     alike.others = (1..100).map(other).collect();
     let mut registration = cluster.registration(1);
-    let answer = registration
+    let response = registration
         .register(alike)
         .await
         .expect("the registration is accepted");
-    let lease = answer.into_inner().lease;
+    let lease = response.into_inner().lease;
     let operator = cluster.operator();
     let view = operator
         .resolve("catalog", false)
@@ -109,13 +115,13 @@ async fn instances_of_one_batch_have_separate_leases() {
         leases,
         ..KeepaliveRequest::default()
     }]));
-    let mut answers = renewed.await.expect("opened").into_inner();
-    let answer = answers
+    let mut responses = renewed.await.expect("opened").into_inner();
+    let response = responses
         .message()
         .await
         .expect("answered")
         .expect("a response");
-    assert_eq!(answer.lost, [named(7)]);
+    assert_eq!(response.lost, [named(7)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,8 +133,8 @@ async fn batch_with_an_instance_of_another_service_is_refused() {
         ..request(service)
     };
     let requests = vec![of_service("cart"), of_service("catalog")];
-    let answer = cart.register_batch(RegisterBatchRequest { requests }).await;
-    let status = answer.expect_err("catalog is refused");
+    let response = cart.register_batch(RegisterBatchRequest { requests }).await;
+    let status = response.expect_err("catalog is refused");
     assert_eq!(status.code(), tonic::Code::PermissionDenied);
     let found = cluster.operator().resolve("cart", false).await;
     found.expect_err("nothing was registered");

@@ -53,13 +53,13 @@ fn each_vector_gets_its_result_however_its_body_is_divided() {
             let [control, canary] = [&case.control, &case.canary]
                 .map(|response| read(&response.headers, &response.body(), part_bytes, true));
             let Comparison {
-                lost,
+                missing,
                 has_fields,
                 is_compressed,
             } = compare(&control, &canary);
             assert_eq!(is_compressed, case.name == "compressed");
             let expected = (&case.lost, case.has_fields);
-            assert_eq!((&lost, has_fields), expected, "{}", case.name);
+            assert_eq!((&missing, has_fields), expected, "{}", case.name);
         }
     }
 }
@@ -91,7 +91,7 @@ fn empty_protobuf_field_is_lost_unless_the_message_is_compressed_or_long() {
         .concat();
         of_type("application/grpc", &frame)
     };
-    let lost = |canary| compare(&frame(false, "item", "v1"), &canary).lost;
+    let lost = |canary| compare(&frame(false, "item", "v1"), &canary).missing;
     assert_eq!(lost(frame(false, "", "v2")), ["field 1"]);
     assert_eq!(lost(frame(true, "", "v2")), [""; 0]);
     assert_eq!(lost(frame(false, &"x".repeat(9_000), "v2")), [""; 0]);

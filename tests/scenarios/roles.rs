@@ -134,19 +134,19 @@ fn requests() -> Vec<String> {
 }
 
 /// Whether an empty request is refused because of the role of the client.
-async fn is_refused(channel: Channel, request: &str) -> bool {
+async fn is_denied(channel: Channel, request: &str) -> bool {
     let mut client = Grpc::new(channel);
     client.ready().await.expect("connected");
     let path: PathAndQuery = format!("/{request}").parse().expect("a path");
     let codec: ProstCodec<(), ()> = ProstCodec::default();
     // This waits only for the headers. Some requests open a stream that does not end.
-    let answer = client.server_streaming(Request::new(()), path, codec);
-    let answer = timeout(WAIT_TIMEOUT, answer).await.expect(request);
-    let refusal = format!("{} (", request.rsplit('/').next().unwrap_or_default());
-    match answer {
+    let response = client.server_streaming(Request::new(()), path, codec);
+    let response = timeout(WAIT_TIMEOUT, response).await.expect(request);
+    let rejection = format!("{} (", request.rsplit('/').next().unwrap_or_default());
+    match response {
         Err(status) if status.code() == Code::PermissionDenied => {
             let message = status.message();
-            message.starts_with(&refusal) && message.contains(") is refused")
+            message.starts_with(&rejection) && message.contains(") is refused")
         }
         Err(status) => {
             let is_answer = std::error::Error::source(&status).is_none();
@@ -168,8 +168,8 @@ async fn each_role_may_send_its_requests_and_no_others() {
     let certificates = cluster.certificates();
     let hour = Duration::from_secs(3_600);
     for role in all.iter().filter(|role| role.ends_with("/expired")) {
-        let ended_certificate_began = SystemTime::now() - 3 * hour / 2;
-        certificates.issue(role, ended_certificate_began, hour, &certificates.of(role));
+        let expired_not_before = SystemTime::now() - 3 * hour / 2;
+        certificates.issue(role, expired_not_before, hour, &certificates.dir_for(role));
     }
     let mut wrong = Vec::new();
     for role in &all {
@@ -180,7 +180,7 @@ async fn each_role_may_send_its_requests_and_no_others() {
             // The replica ends the connection after some errors, so that a renewed certificate is
             // used. An allowed request can have such an error too: an empty one names replica 0.
             let channel = cluster.channel_as(1, role);
-            if is_refused(channel, &request).await == roles.contains(role) {
+            if is_denied(channel, &request).await == roles.contains(role) {
                 wrong.push(format!("{role}: {request}"));
             }
         }

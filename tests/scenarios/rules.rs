@@ -14,7 +14,7 @@ use trimtab_proto::v1::rule::Condition;
 use trimtab_proto::v1::{AlarmKind, DescribeResponse, Rule};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
-use trimtab_tests::instance::{Behaviour, Instance, requests};
+use trimtab_tests::instance::{Behavior, Instance, requests};
 
 /// The rule for the calls of [`as_tester`].
 pub(crate) fn tester_to(group: &str) -> Rule {
@@ -29,7 +29,7 @@ pub(crate) fn as_tester() -> Request<GetItemRequest> {
 }
 
 /// Returns the group that responded.
-pub(crate) async fn ask(
+pub(crate) async fn send(
     balancer: &Balancer,
     request: Request<GetItemRequest>,
 ) -> Result<String, Status> {
@@ -88,14 +88,14 @@ async fn retries_and_hedges_stay_in_the_group_of_the_rule() {
     cluster.set_rules("catalog", vec![tester_to("v2")]).await;
 
     for instance in &new {
-        instance.set_behaviour(Behaviour::Fails(Code::Unavailable));
+        instance.set_behavior(Behavior::Fails(Code::Unavailable));
     }
-    ask(&retrying, as_tester()).await.expect_err("v2 fails");
+    send(&retrying, as_tester()).await.expect_err("v2 fails");
     assert_eq!(requests(&new), 3);
     for instance in &new {
-        instance.set_behaviour(Behaviour::RespondsAfter(Duration::from_millis(100)));
+        instance.set_behavior(Behavior::RespondsAfter(Duration::from_millis(100)));
     }
-    assert_eq!(ask(&hedging, as_tester()).await.expect("slow"), "v2");
+    assert_eq!(send(&hedging, as_tester()).await.expect("slow"), "v2");
     assert_eq!(old.requests(), 0);
 }
 
@@ -111,12 +111,12 @@ async fn call_fails_without_an_instance_unless_its_rule_has_a_fallback() {
     let mut rule = tester_to("v2");
     cluster.set_rules("catalog", vec![rule.clone()]).await;
     new.kill();
-    let names_rule = |answer: &Result<String, Status>| {
-        let status = answer.as_ref().expect_err("no other group responds");
-        let said = "no instance of catalog for the rule `header x-tester=alice to v2` can be";
-        status.code() == Code::Unavailable && status.message().starts_with(said)
+    let names_rule = |response: &Result<String, Status>| {
+        let status = response.as_ref().expect_err("no other group responds");
+        let output = "no instance of catalog for the rule `header x-tester=alice to v2` can be";
+        status.code() == Code::Unavailable && status.message().starts_with(output)
     };
-    let call = async || ask(&balancer, as_tester()).await;
+    let call = async || send(&balancer, as_tester()).await;
     let _ = eventually("a failure that names the rule", call, names_rule).await;
 
     let drain = Adjustment::Drain(None);
@@ -129,7 +129,10 @@ async fn call_fails_without_an_instance_unless_its_rule_has_a_fallback() {
 
     rule.fallback = true;
     cluster.set_rules("catalog", vec![rule]).await;
-    assert_eq!(ask(&balancer, as_tester()).await.expect("a response"), "v1");
+    assert_eq!(
+        send(&balancer, as_tester()).await.expect("a response"),
+        "v1"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -149,17 +152,17 @@ async fn calls_by_rule_are_counted_apart_and_in_flight_with_the_others() {
     };
 
     for request in [as_tester(), as_tester(), plain()] {
-        ask(&balancer, request).await.expect("a response");
+        send(&balancer, request).await.expect("a response");
     }
     let has_all = |status: &DescribeResponse| status.groups[0].requests == 3;
     let status = eventually("the calls", describe, has_all).await;
     assert_eq!(status.groups[0].direct_requests, 2);
 
-    instance.set_behaviour(Behaviour::Hangs);
+    instance.set_behavior(Behavior::Hangs);
     let has_both = |status: &DescribeResponse| status.groups[0].in_flight == 2;
     tokio::select! {
-        _ = ask(&balancer, as_tester()) => panic!("the call hangs"),
-        _ = ask(&balancer, plain()) => panic!("the call hangs"),
+        _ = send(&balancer, as_tester()) => panic!("the call hangs"),
+        _ = send(&balancer, plain()) => panic!("the call hangs"),
         _ = eventually("two calls in flight", describe, has_both) => {}
     }
 }

@@ -30,7 +30,7 @@ async fn instance(client: &Client, service: &str, group: &str, path: &'static st
     );
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream, path, started));
+            tokio::spawn(respond(stream, path, started));
         }
     });
     client
@@ -42,7 +42,7 @@ async fn instance(client: &Client, service: &str, group: &str, path: &'static st
         .expect("registered")
 }
 
-async fn answer(mut stream: TcpStream, path: &str, started: Instant) -> io::Result<()> {
+async fn respond(mut stream: TcpStream, path: &str, started: Instant) -> io::Result<()> {
     let _request = stream.read(&mut [0; 1_024]).await?;
     let status = if path == "/redirects" {
         "302 secret\r\nlocation: /busy"
@@ -84,7 +84,7 @@ fn inspect(service: &str) -> InspectMetricsRequest {
 fn clients(cluster: &Cluster) -> (Client, AdminClient) {
     (
         Client::new(&cluster.endpoints()).expect("a client"),
-        cluster.operator().with_deadline(WAIT_TIMEOUT),
+        cluster.operator().with_timeout(WAIT_TIMEOUT),
     )
 }
 
@@ -160,8 +160,8 @@ async fn tear_down(
         force,
         ..ChangeOptions::default()
     };
-    let answer = operator.teardown(&teardown, &options).await;
-    answer
+    let response = operator.teardown(&teardown, &options).await;
+    response
         .map(|done| done.warnings.join("\n"))
         .map_err(|error| error.to_string())
 }
@@ -255,10 +255,13 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
         None
     );
 
-    let refusal = tear_down(&operator, "catalog", "v1", false)
+    let rejection = tear_down(&operator, "catalog", "v1", false)
         .await
         .expect_err("in use");
-    assert!(refusal.contains("by its own metrics: /cart"), "{refusal}");
+    assert!(
+        rejection.contains("by its own metrics: /cart"),
+        "{rejection}"
+    );
     for (service, group, force) in [
         ("catalog", "v1", true),
         ("allowed", "v1", false),
@@ -280,7 +283,7 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
 async fn instance_with_tls_is_scraped_only_for_its_deployer() {
     let cluster = Cluster::start_secure(1).await;
     let client = Client::builder()
-        .tls_dir(cluster.certificates().of("service/catalog"))
+        .tls_dir(cluster.certificates().dir_for("service/catalog"))
         .endpoints(&cluster.endpoints())
         .build()
         .expect("a client");
@@ -306,16 +309,19 @@ async fn instance_with_tls_is_scraped_only_for_its_deployer() {
         .await
         .expect("registered");
 
-    let ask = async |role| {
+    let query = async |role| {
         RolloutsClient::new(cluster.channel_as(1, role))
             .inspect_metrics(inspect("catalog"))
             .await
     };
     assert_eq!(
-        ask("deployer/cart").await.expect_err("refused").code(),
+        query("deployer/cart").await.expect_err("refused").code(),
         Code::PermissionDenied
     );
-    let found = ask("deployer/catalog").await.expect("scraped").into_inner();
+    let found = query("deployer/catalog")
+        .await
+        .expect("scraped")
+        .into_inner();
     let metrics = found
         .metrics
         .iter()

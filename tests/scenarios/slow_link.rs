@@ -11,7 +11,7 @@ use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::harness::Harness;
-use trimtab_tests::proxy::{Proxy, Slowness};
+use trimtab_tests::proxy::{Proxy, Throttle};
 
 /// Starts a registry whose service `catalog` has this many megabytes.
 async fn registry(megabytes: u32) -> Cluster {
@@ -47,18 +47,18 @@ async fn registry(megabytes: u32) -> Cluster {
 
 /// A megabyte takes 25 seconds.
 fn slow_link(target: &str) -> Proxy {
-    let slowness = Slowness {
+    let throttle = Throttle {
         bytes_per_second: Some(40_000),
-        ..Slowness::default()
+        ..Throttle::default()
     };
-    Proxy::start_slow(&[target], slowness)
+    Proxy::start_throttled(&[target], throttle)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_that_takes_more_than_a_minute_reaches_a_new_replica() {
     let mut cluster = registry(3).await;
     let link = slow_link(&cluster.reserve(2).to_string());
-    let mut config = cluster.joining(2);
+    let mut config = cluster.join_config(2);
     config.members.insert(2, link.address());
     let starting = tokio::spawn(Node::start(config));
     let operator = cluster.operator();
@@ -77,7 +77,7 @@ async fn backup_takes_longer_than_its_deadline() {
     let cluster = registry(1).await;
     let link = slow_link(&cluster.endpoints());
     let operator = AdminClient::new(Replicas::parse(&link.address()).expect("valid"));
-    let operator = operator.with_deadline(Duration::from_secs(10));
+    let operator = operator.with_timeout(Duration::from_secs(10));
     let mut download = operator.save_snapshot(false).await.expect("begun");
     let mut bytes = 0;
     while let Some(chunk) = download.next().await.expect("a chunk") {

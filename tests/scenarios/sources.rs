@@ -34,8 +34,8 @@ async fn active(cluster: &Cluster, connect: impl Fn(u64) -> Channel) -> SourceSt
 }
 
 async fn instances(cluster: &Cluster, service: &str) -> Vec<String> {
-    let described = cluster.operator().describe(service).await;
-    let details = described.expect("described").instances;
+    let description = cluster.operator().describe(service).await;
+    let details = description.expect("described").instances;
     let ids = details.iter().map(|detail| detail.instance().id.clone());
     ids.collect()
 }
@@ -89,9 +89,9 @@ async fn instances_stay_over_a_change_of_the_leader_and_orphans_leave_with_the_l
     assert_eq!(instances(&cluster, "cart").await, ["cart"]);
     let services = vec!["catalog".to_owned()];
     let list = Request::Services(SourceServices { services });
-    stream.ask(list).await.expect("committed");
-    let ask = async || instances(&cluster, "cart").await;
-    eventually("the orphan is removed", ask, Vec::is_empty).await;
+    stream.round_trip(list).await.expect("committed");
+    let round_trip = async || instances(&cluster, "cart").await;
+    eventually("the orphan is removed", round_trip, Vec::is_empty).await;
     assert_eq!(instances(&cluster, "catalog").await, ["catalog"]);
 }
 
@@ -104,17 +104,17 @@ async fn invalid_instance_is_refused_and_the_others_are_written() {
         ..pod("v1", "c")
     };
     let pods = [pod("v1", "a"), pod("v 1", "b"), foreign, pod("v2", "d")];
-    let refused = stream.sync("catalog", &pods).await.expect("sent").rejected;
-    let ids: Vec<&str> = refused.iter().map(|one| &*one.instance_id).collect();
+    let rejected = stream.sync("catalog", &pods).await.expect("sent").rejected;
+    let ids: Vec<&str> = rejected.iter().map(|one| &*one.instance_id).collect();
     assert_eq!(ids, ["b", "c"]);
     let hint = "`trimtab source allow catalog a/test`";
-    assert!(refused[1].reason.ends_with(hint), "{refused:?}");
+    assert!(rejected[1].reason.ends_with(hint), "{rejected:?}");
     assert_eq!(instances(&cluster, "catalog").await, ["a", "d"]);
     let result = stream.sync("v1.catalog", &pods).await.expect("sent");
     assert_eq!(result.rejected.len(), pods.len());
 
-    let described = cluster.operator().describe("catalog").await;
-    let alarms = described.expect("described").alarms;
+    let description = cluster.operator().describe("catalog").await;
+    let alarms = description.expect("described").alarms;
     let kinds: Vec<_> = alarms.iter().map(|alarm| alarm.kind()).collect();
     assert_eq!(kinds, [AlarmKind::RouteUnconfirmed]);
 }
@@ -134,16 +134,19 @@ async fn refused_instance_does_not_get_the_service_after_a_loss_of_data() {
 async fn source_acts_only_for_itself_and_its_instances_get_the_identity_of_their_service() {
     let cluster = Cluster::start_secure(1).await;
     let other = SourceStream::open(cluster.channel_as(1, "source/b"), "a", "thief").await;
-    let refused = other.expect("open").heartbeat().await;
-    assert_eq!(refused.expect_err("refused").code(), Code::PermissionDenied);
+    let rejected = other.expect("open").heartbeat().await;
+    assert_eq!(
+        rejected.expect_err("refused").code(),
+        Code::PermissionDenied
+    );
 
     let mut stream = active(&cluster, |id| cluster.channel_as(id, "source/a")).await;
     let mut secure = pod("v1", "a");
     secure.tls = true;
     secure.instance.as_mut().expect("set").tls_identity = "spiffe://trimtab/replica/1".to_owned();
     stream.sync("catalog", &[secure]).await.expect("committed");
-    let described = cluster.operator().describe("catalog").await;
-    let details = described.expect("described").instances;
+    let description = cluster.operator().describe("catalog").await;
+    let details = description.expect("described").instances;
     let identity = &details[0].instance().tls_identity;
     assert_eq!(identity, "spiffe://trimtab/service/catalog");
 }
@@ -195,9 +198,9 @@ async fn deploying_source_changes_only_services_whose_instances_are_all_its_own(
             "only run rollouts",
         ),
     ] {
-        let refusal = shift(source, service, rules).await.expect_err(why);
-        assert_eq!(refusal.code(), Code::PermissionDenied);
-        assert!(refusal.message().contains(why), "{refusal}");
+        let rejection = shift(source, service, rules).await.expect_err(why);
+        assert_eq!(rejection.code(), Code::PermissionDenied);
+        assert!(rejection.message().contains(why), "{rejection}");
     }
     shift("deploying", "own", None).await.expect("switched");
 }

@@ -37,8 +37,8 @@ async fn health(address: SocketAddr, check: &str) -> Result<ServingStatus, Code>
 }
 
 async fn wait_for_health(address: SocketAddr, check: &str, expected: ServingStatus) {
-    let ask = async || health(address, check).await.ok();
-    eventually(check, ask, |status| *status == Some(expected)).await;
+    let query = async || health(address, check).await.ok();
+    eventually(check, query, |status| *status == Some(expected)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,10 +57,10 @@ async fn replica_without_quorum_stays_ready_until_it_restarts() {
 
     // It cannot catch up, so it serves no views.
     cluster.stop(1).await;
-    cluster.start_again(1).await;
+    cluster.restart(1).await;
     wait_for_health(address, "liveness", Serving).await;
     assert_eq!(health(address, "").await, Ok(NotServing));
-    cluster.start_again(2).await;
+    cluster.restart(2).await;
     wait_for_health(address, "", Serving).await;
 }
 
@@ -68,7 +68,7 @@ async fn replica_without_quorum_stays_ready_until_it_restarts() {
 async fn replica_that_waits_for_a_cluster_is_alive_and_not_ready() {
     let mut cluster = Cluster::start(1).await;
     let address = cluster.reserve(2);
-    let joining = tokio::spawn(Node::start(cluster.joining(2)));
+    let joining = tokio::spawn(Node::start(cluster.join_config(2)));
     wait_for_health(address, "liveness", Serving).await;
     assert_eq!(health(address, "").await, Ok(NotServing));
     joining.abort();

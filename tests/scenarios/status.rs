@@ -23,11 +23,11 @@ async fn status_of_all_services_counts_callers_of_all_replicas() {
         let mut watch = Watch::open(&cluster, replica, &format!("w{replica}")).await;
         let view = watch.follow("s07", 1).await;
         if replica == 3 {
-            watch.confirm("s07", view.revision).await;
+            watch.ack("s07", view.revision).await;
         }
         watches.push(watch);
     }
-    let operator = cluster.operator_of(1);
+    let operator = cluster.operator_for(1);
     let overview = eventually(
         "the callers of both replicas",
         async || operator.describe_all().await.expect("described"),
@@ -48,7 +48,7 @@ async fn caller_that_uses_an_older_route_is_named_with_its_age() {
     cluster.register(1, "catalog", "v2", "b").await;
     let mut watch = Watch::open(&cluster, 1, "web-3").await;
     let view = watch.follow("catalog", 2).await;
-    watch.confirm("catalog", view.revision).await;
+    watch.ack("catalog", view.revision).await;
     let operator = cluster.operator();
     let canary = ShiftTarget::Canary {
         group: "v2".to_owned(),

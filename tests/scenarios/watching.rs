@@ -7,10 +7,10 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
-use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{AcksRequest, GroupLoad, LoadReports, Subscribe, ViewUpdate, WatchRequest};
-use trimtab_server::callers::connected::BACK_WITHIN;
+use trimtab_server::callers::connected::RECONNECT_GRACE;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::watch_stream::Watch;
@@ -52,27 +52,30 @@ async fn ack_of_a_revision_that_was_not_sent_is_ignored() {
     cluster.register(1, "catalog", "v2", "b").await;
     let mut watch = Watch::open(&cluster, 1, "w").await;
     let view = watch.follow("catalog", 2).await;
-    watch.confirm("catalog", u64::MAX).await;
-    watch.confirm("catalog", view.revision).await;
+    watch.ack("catalog", u64::MAX).await;
+    watch.ack("catalog", view.revision).await;
     let revision = switch(&cluster, "catalog", "v2").await;
-    let described = async || cluster.operator().describe("catalog").await.expect("known");
-    let status = described().await;
+    let description = async || cluster.operator().describe("catalog").await.expect("known");
+    let status = description().await;
     assert_eq!((status.callers, status.callers_confirmed), (1, 0));
     watch.next_view().await;
-    watch.confirm("catalog", revision).await;
-    eventually("the ack", described, |status| status.callers_confirmed == 1).await;
+    watch.ack("catalog", revision).await;
+    eventually("the ack", description, |status| {
+        status.callers_confirmed == 1
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_without_data_says_that_it_is_new_until_it_restarts() {
     let mut cluster = Cluster::start(1).await;
-    let (_, founded) = Watch::welcomed(&cluster, 1, "w").await;
+    let (_, founded) = Watch::open_with_welcome(&cluster, 1, "w").await;
     let warmup_remaining = founded.warmup_remaining.expect("it is new");
     assert!(warmup_remaining.seconds < 10, "{warmup_remaining:?}");
     cluster.stop(1).await;
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
-    let (_, restarted) = Watch::welcomed(&cluster, 1, "w").await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
+    let (_, restarted) = Watch::open_with_welcome(&cluster, 1, "w").await;
     assert_eq!(restarted.cluster_id, founded.cluster_id);
     assert_eq!(restarted.warmup_remaining, None);
 }
@@ -88,7 +91,7 @@ async fn a_watch_resumes_from_what_the_caller_holds() {
     let mut second = Watch::open(&cluster, 2, "w").await;
     second.subscribe("catalog", Some(&held)).await;
     match second.next().await {
-        Answer::Unchanged(unchanged) => assert_eq!(unchanged.revision, held.revision),
+        ResponseKind::Unchanged(unchanged) => assert_eq!(unchanged.revision, held.revision),
         other => panic!("expected unchanged, got {other:?}"),
     }
     cluster.register(1, "catalog", "v1", "b").await;
@@ -112,7 +115,7 @@ async fn unknown_service_is_absent_until_it_registers() {
     let mut watch = Watch::open(&cluster, 1, "w").await;
     watch.subscribe("catalog", None).await;
     match watch.next().await {
-        Answer::Absent(absent) => assert_eq!(absent.service, "catalog"),
+        ResponseKind::Absent(absent) => assert_eq!(absent.service, "catalog"),
         other => panic!("expected absent, got {other:?}"),
     }
     cluster.register(1, "catalog", "v1", "a").await;
@@ -130,22 +133,22 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         watch.subscribe("catalog", None).await;
     }
     let revision = switch(&cluster, "catalog", "v2").await;
-    prompt.confirm("catalog", revision).await;
-    slow.confirm("catalog", revision - 1).await;
+    prompt.ack("catalog", revision).await;
+    slow.ack("catalog", revision - 1).await;
 
     // Send the request to the replica that has neither of the two streams.
     let request = AcksRequest {
         services: vec!["catalog".to_owned()],
         revision,
     };
-    let answer = cluster.routing(3).acks(request).await.expect("acks");
-    let mut answers = answer.into_inner();
+    let response = cluster.routing(3).acks(request).await.expect("acks");
+    let mut responses = response.into_inner();
     let waiting = loop {
-        let answer = answers.next().await.expect("open").expect("no error");
-        assert!(!answer.complete);
+        let response = responses.next().await.expect("open").expect("no error");
+        assert!(!response.complete);
         let at_rest = |laggard: &trimtab_proto::v1::Laggard| laggard.revision == revision - 1;
-        if answer.confirmed == 1 && answer.laggards.iter().all(at_rest) {
-            break answer;
+        if response.confirmed == 1 && response.laggards.iter().all(at_rest) {
+            break response;
         }
     };
     assert_eq!(waiting.callers, 2);
@@ -169,25 +172,25 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         ignore_alarms: false,
         expected_route_revision: None,
     };
-    let operator = cluster.operator().with_deadline(WAIT_TIMEOUT);
-    let refused = operator
+    let operator = cluster.operator().with_timeout(WAIT_TIMEOUT);
+    let rejected = operator
         .teardown(&teardown, &ChangeOptions::default())
         .await;
-    let words = refused.expect_err("a laggard").to_string();
-    assert!(words.contains("slow"), "{words}");
+    let message = rejected.expect_err("a laggard").to_string();
+    assert!(message.contains("slow"), "{message}");
 
-    slow.confirm("catalog", revision).await;
+    slow.ack("catalog", revision).await;
     let complete = loop {
-        let answer = answers.next().await.expect("open").expect("no error");
-        if answer.complete {
-            break answer;
+        let response = responses.next().await.expect("open").expect("no error");
+        if response.complete {
+            break response;
         }
     };
     assert_eq!((complete.callers, complete.confirmed), (2, 2));
-    assert!(answers.next().await.is_none());
+    assert!(responses.next().await.is_none());
 
     // A group is not torn down shortly after a call.
-    prompt.ask(load("v1", 7, Duration::ZERO)).await;
+    prompt.send(load("v1", 7, Duration::ZERO)).await;
     eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
@@ -198,17 +201,20 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         idle_for: Some(Duration::from_secs(600)),
         ..teardown.clone()
     };
-    let refused = operator.teardown(&loud, &ChangeOptions::default()).await;
-    let words = refused.expect_err("it was called").to_string();
-    assert!(words.contains("must get no calls for 600.0 s"), "{words}");
+    let rejected = operator.teardown(&loud, &ChangeOptions::default()).await;
+    let message = rejected.expect_err("it was called").to_string();
+    assert!(
+        message.contains("must get no calls for 600.0 s"),
+        "{message}"
+    );
     operator
         .teardown(&teardown, &ChangeOptions::default())
         .await
         .expect("torn down");
 }
 
-fn load(group: &str, requests: u64, age: Duration) -> Ask {
-    Ask::LoadReports(LoadReports {
+fn load(group: &str, requests: u64, age: Duration) -> RequestKind {
+    RequestKind::LoadReports(LoadReports {
         loads: vec![GroupLoad {
             service: "catalog".to_owned(),
             group: group.to_owned(),
@@ -239,37 +245,37 @@ async fn caller_counts_for_a_while_after_its_stream_ended() {
     let operator = cluster.operator();
     let mut acks = operator.acks(&["catalog".to_owned()], revision);
     loop {
-        let told = acks.next().await.expect("no error").expect("open");
-        if told.complete {
+        let reported = acks.next().await.expect("no error").expect("open");
+        if reported.complete {
             break;
         }
     }
-    assert!(left.elapsed() >= BACK_WITHIN, "{:?}", left.elapsed());
+    assert!(left.elapsed() >= RECONNECT_GRACE, "{:?}", left.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_watch_message_ends_the_stream_with_an_error() {
     let cluster = Cluster::start(1).await;
     let (requests, receiver) = mpsc::channel(1);
-    let mut answers = cluster
+    let mut responses = cluster
         .discovery(1)
         .watch(ReceiverStream::new(receiver))
         .await
         .expect("watching")
         .into_inner();
-    let early = Ask::Subscribe(Subscribe {
+    let early = RequestKind::Subscribe(Subscribe {
         service: "catalog".to_owned(),
         ..Subscribe::default()
     });
     let request = WatchRequest { kind: Some(early) };
     requests.send(request).await.expect("open");
-    let refused = answers
+    let rejected = responses
         .next()
         .await
         .expect("an answer")
         .expect_err("no hello");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("hello"), "{refused:?}");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    assert!(rejected.message().contains("hello"), "{rejected:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -278,7 +284,7 @@ async fn stopping_replica_announces_it_to_callers() {
     cluster.register(1, "catalog", "v1", "a").await;
     let mut watch = Watch::open(&cluster, 2, "w").await;
     cluster.stop(2).await;
-    assert!(matches!(watch.next().await, Answer::GoingAway(_)));
+    assert!(matches!(watch.next().await, ResponseKind::GoingAway(_)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,7 +296,7 @@ async fn idle_watch_learns_when_its_replica_loses_and_regains_quorum() {
     for id in 1..=2 {
         cluster.stop(id).await;
     }
-    watch.until_cut_off(true).await;
-    cluster.start_again(1).await;
-    watch.until_cut_off(false).await;
+    watch.wait_for_possibly_stale(true).await;
+    cluster.restart(1).await;
+    watch.wait_for_possibly_stale(false).await;
 }

@@ -69,7 +69,7 @@ impl Ads {
         }
     }
 
-    async fn ask(&self, request: DiscoveryRequest) {
+    async fn send(&self, request: DiscoveryRequest) {
         self.requests
             .send(request)
             .await
@@ -85,7 +85,7 @@ impl Ads {
             .expect("open")
             .expect("no error");
         assert_eq!(response.type_url, kind.url());
-        self.ask(DiscoveryRequest {
+        self.send(DiscoveryRequest {
             version_info: response.version_info.clone(),
             response_nonce: response.nonce.clone(),
             ..request(kind, name)
@@ -101,10 +101,10 @@ impl Ads {
         if listener.resources.is_empty() {
             self.take(Type::Listener, "catalog").await;
         }
-        self.ask(request(Type::Route, "catalog")).await;
+        self.send(request(Type::Route, "catalog")).await;
         self.take(Type::Route, "catalog").await;
         for kind in [Type::Cluster, Type::Endpoints] {
-            self.ask(request(kind, group)).await;
+            self.send(request(kind, group)).await;
             self.take(kind, group).await;
         }
     }
@@ -150,7 +150,7 @@ async fn xds_client_reaches_dark_group_by_name() {
     let name = "v2.catalog";
     let mut ads = Ads::open_with(cluster.xds_address(1), request(Type::Listener, name)).await;
     ads.take(Type::Listener, name).await;
-    ads.ask(request(Type::Route, name)).await;
+    ads.send(request(Type::Route, name)).await;
     let route = ads.take(Type::Route, name).await;
     assert_eq!(weights(&route), [("v2.catalog/v2".to_owned(), 10_000)]);
 }
@@ -163,17 +163,17 @@ async fn a_switch_reaches_xds_clients_and_waits_for_their_acks() {
     let mut ads = Ads::open(cluster.xds_address(2)).await;
     ads.begin("catalog/v1").await;
     let revision = switch(&cluster, "v2").await;
-    let told = ads.take(Type::Route, "catalog").await;
-    assert_eq!(weights(&told), [("catalog/v2".to_owned(), 10_000)]);
+    let reported = ads.take(Type::Route, "catalog").await;
+    assert_eq!(weights(&reported), [("catalog/v2".to_owned(), 10_000)]);
 
     // The client has the new route, but not the endpoints of the group.
-    let operator = cluster.operator_of(3);
+    let operator = cluster.operator_for(3);
     let services = ["catalog".to_owned()];
     let mut acks = operator.acks(&services, revision);
     let waiting = acks.next().await.expect("no error").expect("open");
     assert!(!waiting.complete, "{waiting:?}");
     for kind in [Type::Cluster, Type::Endpoints] {
-        ads.ask(request(kind, "catalog/v2")).await;
+        ads.send(request(kind, "catalog/v2")).await;
         ads.take(kind, "catalog/v2").await;
     }
     while !acks.next().await.expect("no error").expect("open").complete {}
@@ -200,8 +200,8 @@ async fn last_instance_with_weight_leaves_and_xds_clients_get_the_dark_group() {
         .deregister(request)
         .await
         .expect("deregistered");
-    let told = ads.take(Type::Route, "catalog").await;
-    assert_eq!(weights(&told), [("catalog/v2".to_owned(), 100)]);
+    let reported = ads.take(Type::Route, "catalog").await;
+    assert_eq!(weights(&reported), [("catalog/v2".to_owned(), 100)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -220,22 +220,22 @@ async fn replica_without_quorum_sends_xds_clients_away_then_serves_what_it_knows
         .await
         .expect("ended");
     let connect = async || TcpStream::connect(address).await.map(drop);
-    let refused = eventually(
+    let rejected = eventually(
         "the replica to close its xDS address",
         connect,
         Result::is_err,
     )
     .await;
-    refused.expect_err("the address is closed");
+    rejected.expect_err("the address is closed");
 
     // Clients that found no other replica connect again. They stay when there is a leader again.
     let mut ads = Ads::open(address).await;
     ads.begin("catalog/v1").await;
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
     switch(&cluster, "v2").await;
-    let told = ads.take(Type::Route, "catalog").await;
-    assert_eq!(weights(&told), [("catalog/v2".to_owned(), 10_000)]);
+    let reported = ads.take(Type::Route, "catalog").await;
+    assert_eq!(weights(&reported), [("catalog/v2".to_owned(), 10_000)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -271,7 +271,7 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     late.begin("catalog/v1").await;
     let mut stays = Ads::open(cluster.xds_address(2)).await;
     stays.begin("catalog/v1").await;
-    let operator = cluster.operator_of(2);
+    let operator = cluster.operator_for(2);
     let kept = async || callers_file::read(&cluster.data_dir(1));
     eventually("replica 1 to know both callers", kept, |losses| {
         let mut counts = losses.iter().flat_map(|loss| loss.expected.iter());
@@ -279,13 +279,13 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     })
     .await;
     cluster.stop(1).await;
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
 
     let revision = switch(&cluster, "v2").await;
     stays.take(Type::Route, "catalog").await;
     for kind in [Type::Cluster, Type::Endpoints] {
-        stays.ask(request(kind, "catalog/v2")).await;
+        stays.send(request(kind, "catalog/v2")).await;
         stays.take(kind, "catalog/v2").await;
     }
     let mut acks = operator.acks(&["catalog".to_owned()], revision);
@@ -308,22 +308,25 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
         expected_route_revision: None,
     };
     let options = ChangeOptions::default();
-    let refused = operator.teardown(&teardown, &options).await;
-    let words = refused
+    let rejected = operator.teardown(&teardown, &options).await;
+    let message = rejected
         .expect_err("one caller has not connected again")
         .to_string();
     assert!(
-        words.contains("1 × \"shop-7 (gRPC by hand) at 127.0.0.1\""),
-        "{words}"
+        message.contains("1 × \"shop-7 (gRPC by hand) at 127.0.0.1\""),
+        "{message}"
     );
 
     let mut back = Ads::open(cluster.xds_address(3)).await;
     back.begin("catalog/v2").await;
     while !next().await.complete {}
     // `back` may be a new process, and `late` may still call the group.
-    let refused = operator.teardown(&teardown, &options).await;
-    let words = refused.expect_err("the time is not over").to_string();
-    assert!(words.contains("cannot be told from new ones"), "{words}");
+    let rejected = operator.teardown(&teardown, &options).await;
+    let message = rejected.expect_err("the time is not over").to_string();
+    assert!(
+        message.contains("cannot be told from new ones"),
+        "{message}"
+    );
 }
 
 /// A stream of load reports. The test sends its messages.
@@ -391,11 +394,11 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
         expected_route_revision: None,
     };
     let options = ChangeOptions::default();
-    let refused = operator.teardown(&teardown, &options).await;
-    let words = refused.expect_err("calls in flight").to_string();
+    let rejected = operator.teardown(&teardown, &options).await;
+    let message = rejected.expect_err("calls in flight").to_string();
     assert!(
-        words.contains("2 calls in flight from 1 caller: \"shop-7\" (2)"),
-        "{words}"
+        message.contains("2 calls in flight from 1 caller: \"shop-7\" (2)"),
+        "{message}"
     );
 
     // Clients omit clusters without calls.
@@ -510,7 +513,7 @@ async fn calls_that_xds_clients_report_are_counted_with_the_others() {
 async fn changes_wait_for_the_callers_of_a_replica_that_was_just_removed() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
-    let operator = cluster.operator_of(1).with_deadline(WAIT_TIMEOUT);
+    let operator = cluster.operator_for(1).with_timeout(WAIT_TIMEOUT);
     operator.transfer_leadership(Some(1)).await.expect("leads");
     let mut callers = Vec::new();
     for replica in [1, 3] {

@@ -10,11 +10,9 @@ const LEAVE_WITHIN_TICKS: u64 = 100;
 impl World {
     /// Often this is the disk of the leader.
     pub(crate) fn block_disk(&mut self, replica: u64) {
-        let leader = self
-            .leader_in_office()
-            .filter(|_| self.chance.per_mille(500));
+        let leader = self.current_leader().filter(|_| self.rng.per_mille(500));
         let machine = &mut self.machines[leader.unwrap_or(replica) as usize - 1];
-        machine.blocked_until = self.now + self.chance.between(500, 15_000);
+        machine.blocked_until = self.now + self.rng.between(500, 15_000);
         machine.host.iter_mut().for_each(Host::block);
         self.counts.blocked_disks += 1;
     }
@@ -49,7 +47,7 @@ impl World {
     fn leader_of_others(&self, replica: u64) -> Option<u64> {
         let reaches = |from, to| {
             let (from, to) = (Node::Replica(from), Node::Replica(to));
-            self.network.cut_until(self.now, from, to).is_none()
+            self.network.partitioned_until(self.now, from, to).is_none()
         };
         self.machines
             .iter()

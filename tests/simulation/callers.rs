@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trimtab_proto::v1::watch_request::Kind as Ask;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
 use trimtab_tests::simulated_caller::{Caller as Core, ConnectionState};
 
-use crate::chance::Chance;
 use crate::connections::Connection;
 use crate::fleet::ZONES;
 use crate::lost_registry;
-use crate::packet::Flow;
+use crate::packet::StreamMessage;
 use crate::picks::Picks;
-use crate::planted::Planted;
-use crate::requests::{Call, UnderWay};
+use crate::planted::PlantedBug;
+use crate::requests::{Call, InFlight};
+use crate::rng::SimRng;
 use crate::world::{Event, SERVICES, World};
 
 /// The time between two calls of a caller to a service, in milliseconds.
-const REQUEST_EVERY: u64 = 100;
+const REQUEST_INTERVAL: u64 = 100;
 /// The same for a busy caller.
-const BUSY_REQUEST_EVERY: u64 = 20;
+const BUSY_REQUEST_INTERVAL: u64 = 20;
 
 /// Something that a caller does at a scheduled time.
 #[derive(Debug, Clone)]
@@ -29,23 +29,23 @@ pub(crate) enum CallerAction {
     /// Call every service once.
     Call,
     /// Handle the answer to a call.
-    Answered(u64),
+    Response(u64),
     /// Open a stream.
     Open,
     /// Check the timeouts of the stream.
-    Look,
+    CheckTimeouts,
     /// Report the load.
     Report,
     /// Use the newest received view of a service for calls.
-    Follow(usize),
+    ApplyView(usize),
     /// Acknowledge the revision that calls use.
-    Confirm(usize),
+    Ack(usize),
     /// Try to connect.
     Connect(usize, Arc<str>, u64),
     /// Check whether a connection still works.
     Ping(usize, Arc<str>),
     /// Run the load balancing of a service, which has something due at this time.
-    LookAfter(usize, u64),
+    TickBalancer(usize, u64),
     /// Run the load balancing of a service, because several calls to an instance failed.
     CheckFailures(usize),
 }
@@ -56,18 +56,18 @@ pub(crate) struct Caller {
     pub(crate) number: usize,
     pub(crate) life: u64,
     pub(crate) core: Core,
-    pub(crate) chance: Chance,
+    pub(crate) rng: SimRng,
     pub(crate) stream: Option<u64>,
     /// The previous stream.
-    pub(crate) stream_before: Option<u64>,
+    pub(crate) previous_stream: Option<u64>,
     pub(crate) connections: [BTreeMap<Arc<str>, Connection>; 2],
     /// The newest view of each service that calls use or will use soon.
     followed: [(u64, Option<u64>); 2],
     /// When the load balancing of each service runs next, if nothing happens before.
-    look_after_at: [u64; 2],
+    next_balancer_tick: [u64; 2],
     /// Calls that wait for an instance.
     pub(crate) waiting: Vec<Call>,
-    pub(crate) under_way: BTreeMap<u64, UnderWay>,
+    pub(crate) in_flight: BTreeMap<u64, InFlight>,
     pub(crate) picks: [Picks; 2],
     pub(crate) made: u64,
     pub(crate) ended: u64,
@@ -75,27 +75,27 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    pub(crate) fn new(number: usize, life: u64, replicas: u64, chance: &mut Chance) -> Self {
+    pub(crate) fn new(number: usize, life: u64, replicas: u64, rng: &mut SimRng) -> Self {
         let id = format!("c{number}-{life}");
-        let zone = if chance.per_mille(200) {
+        let zone = if rng.per_mille(200) {
             ""
         } else {
             ZONES[number % ZONES.len()]
         };
         let mut core = Core::new(&id, zone, &SERVICES, replicas as usize).expect("valid names");
-        core.start_at(chance.index(replicas as usize));
+        core.start_at(rng.index(replicas as usize));
         Self {
             number,
             life,
             core,
-            chance: Chance::new(chance.number()),
+            rng: SimRng::new(rng.number()),
             stream: None,
-            stream_before: None,
+            previous_stream: None,
             connections: [BTreeMap::new(), BTreeMap::new()],
             followed: [(0, None); 2],
-            look_after_at: [u64::MAX; 2],
+            next_balancer_tick: [u64::MAX; 2],
             waiting: Vec::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             picks: [Picks::default(), Picks::default()],
             made: 0,
             ended: 0,
@@ -112,12 +112,12 @@ impl Caller {
     /// The number of calls that wait for an instance, and the number of calls that an instance is
     /// processing.
     pub(crate) fn in_flight(&self) -> (usize, usize) {
-        (self.waiting.len(), self.under_way.len())
+        (self.waiting.len(), self.in_flight.len())
     }
 
     /// The number of calls that wait although an instance is available.
     pub(crate) fn stuck_requests(&self) -> usize {
-        let is_stuck = |call: &&Call| self.picks[call.service].has_anyone();
+        let is_stuck = |call: &&Call| self.picks[call.service].has_available_instance();
         self.waiting.iter().filter(is_stuck).count()
     }
 
@@ -125,11 +125,11 @@ impl Caller {
     /// again.
     pub(crate) fn opened(&mut self, service: usize, id: &str) {
         self.picks[service].ejected.remove(id);
-        let under_way = self
-            .under_way
+        let in_flight = self
+            .in_flight
             .values_mut()
-            .map(|under_way| &mut under_way.call);
-        let requests = under_way.chain(&mut self.waiting);
+            .map(|in_flight| &mut in_flight.call);
+        let requests = in_flight.chain(&mut self.waiting);
         for call in requests.filter(|call| call.service == service) {
             call.tried.retain(|tried| *tried != *id);
         }
@@ -143,7 +143,12 @@ impl Caller {
 }
 
 impl World {
-    pub(crate) fn caller_at(&mut self, number: usize, wait: u64, action: CallerAction) {
+    pub(crate) fn schedule_caller_action(
+        &mut self,
+        number: usize,
+        wait: u64,
+        action: CallerAction,
+    ) {
         let life = self.callers[number].life;
         self.at(self.now + wait, Event::Caller(number, life, action));
     }
@@ -151,16 +156,16 @@ impl World {
     /// Starts or restarts a caller without any state.
     pub(crate) fn start_caller(&mut self, number: usize) {
         if let Some(stream) = self.callers[number].stream {
-            self.end_dies(stream, false);
+            self.on_peer_exit(stream, false);
         }
         let life = self.callers[number].life + 1;
         let replicas = self.replicas();
-        self.callers[number] = Caller::new(number, life, replicas, &mut self.chance);
-        self.caller_at(number, 0, CallerAction::Open);
-        self.caller_at(number, 1, CallerAction::Call);
+        self.callers[number] = Caller::new(number, life, replicas, &mut self.rng);
+        self.schedule_caller_action(number, 0, CallerAction::Open);
+        self.schedule_caller_action(number, 1, CallerAction::Call);
     }
 
-    pub(crate) fn caller_does(
+    pub(crate) fn handle_caller_action(
         &mut self,
         number: usize,
         life: u64,
@@ -173,26 +178,26 @@ impl World {
             CallerAction::Call => {
                 let is_busy = number == 0 && self.is_busy;
                 let every = if is_busy {
-                    BUSY_REQUEST_EVERY
+                    BUSY_REQUEST_INTERVAL
                 } else {
-                    REQUEST_EVERY
+                    REQUEST_INTERVAL
                 };
-                self.caller_at(number, every, CallerAction::Call);
+                self.schedule_caller_action(number, every, CallerAction::Call);
                 self.call_all(number)?;
             }
-            CallerAction::Answered(call) => self.request_ended(number, call)?,
+            CallerAction::Response(call) => self.request_ended(number, call)?,
             CallerAction::Open => self.connect_to_replica(number)?,
-            CallerAction::Look => self.look(number)?,
+            CallerAction::CheckTimeouts => self.check_timeouts(number)?,
             CallerAction::Report => {
                 let caller = &mut self.callers[number];
                 caller.core.report_load(Duration::from_millis(self.now));
                 if caller.core.is_open() {
-                    self.caller_at(number, 1_000, CallerAction::Report);
+                    self.schedule_caller_action(number, 1_000, CallerAction::Report);
                 }
                 self.flush(number)?;
             }
-            CallerAction::Follow(service) => self.follow(number, service)?,
-            CallerAction::Confirm(service) => {
+            CallerAction::ApplyView(service) => self.follow(number, service)?,
+            CallerAction::Ack(service) => {
                 let caller = &mut self.callers[number];
                 let used = caller.core.used(SERVICES[service]);
                 caller.core.acknowledge(SERVICES[service], used);
@@ -213,21 +218,21 @@ impl World {
                     )?;
                 }
             }
-            CallerAction::LookAfter(service, at) => {
+            CallerAction::TickBalancer(service, at) => {
                 // Skip this if another time was scheduled in the meantime.
-                if self.callers[number].look_after_at[service] == at {
-                    self.callers[number].look_after_at[service] = u64::MAX;
-                    self.look_again(number, service)?;
+                if self.callers[number].next_balancer_tick[service] == at {
+                    self.callers[number].next_balancer_tick[service] = u64::MAX;
+                    self.refresh_balancer(number, service)?;
                 }
             }
-            CallerAction::CheckFailures(service) => self.look_again(number, service)?,
+            CallerAction::CheckFailures(service) => self.refresh_balancer(number, service)?,
         }
         Ok(())
     }
 
-    fn look_again(&mut self, number: usize, service: usize) -> Result<(), String> {
-        let takes_notice = self.setup.planted != Some(Planted::CallsTheEjected);
-        self.look_after(number, service, takes_notice)?;
+    fn refresh_balancer(&mut self, number: usize, service: usize) -> Result<(), String> {
+        let updates_picker = self.setup.planted != Some(PlantedBug::EjectionIgnored);
+        self.tick_balancer(number, service, updates_picker)?;
         self.expect_picks(number, service)?;
         self.try_waiting(number, service)
     }
@@ -238,7 +243,7 @@ impl World {
         if caller.core.is_open() {
             return Ok(());
         }
-        if planted == Some(Planted::CallerGoesBack) {
+        if planted == Some(PlantedBug::CallerAcceptsOlderView) {
             SERVICES
                 .iter()
                 .for_each(|service| caller.core.forget_view(service));
@@ -246,18 +251,22 @@ impl World {
         let replica = caller.core.open(Duration::from_millis(self.now)) as u64 + 1;
         let stream = self.open_stream(number, replica);
         let caller = &mut self.callers[number];
-        caller.stream_before = caller.stream.replace(stream);
-        self.look_later(number);
+        caller.previous_stream = caller.stream.replace(stream);
+        self.schedule_timeout_check(number);
         self.flush(number)
     }
 
-    fn look_later(&mut self, number: usize) {
+    fn schedule_timeout_check(&mut self, number: usize) {
         let caller = &self.callers[number];
         let (Some(due), Some(stream)) = (caller.core.next_timeout(), caller.stream) else {
             return;
         };
         let due = self.streams[stream as usize].opened + due.as_millis() as u64 + 1;
-        self.caller_at(number, due.saturating_sub(self.now), CallerAction::Look);
+        self.schedule_caller_action(
+            number,
+            due.saturating_sub(self.now),
+            CallerAction::CheckTimeouts,
+        );
     }
 
     fn open_for(&self, number: usize) -> Duration {
@@ -266,10 +275,10 @@ impl World {
         Duration::from_millis(self.now - opened)
     }
 
-    fn look(&mut self, number: usize) -> Result<(), String> {
+    fn check_timeouts(&mut self, number: usize) -> Result<(), String> {
         let open_for = self.open_for(number);
         let caller = &mut self.callers[number];
-        if let Err(wait) = caller.core.on_timeout(open_for, caller.chance.generator()) {
+        if let Err(wait) = caller.core.on_timeout(open_for, caller.rng.generator()) {
             self.leave(number, wait);
         }
         self.flush(number)
@@ -278,9 +287,9 @@ impl World {
     /// Closes the stream to the replica, and schedules a stream to the next one.
     fn leave(&mut self, number: usize, wait: Duration) {
         if let Some(stream) = self.callers[number].stream.take() {
-            self.end_dies(stream, false);
+            self.on_peer_exit(stream, false);
         }
-        self.caller_at(number, wait.as_millis() as u64, CallerAction::Open);
+        self.schedule_caller_action(number, wait.as_millis() as u64, CallerAction::Open);
     }
 
     /// Sends the pending messages of the caller.
@@ -291,11 +300,11 @@ impl World {
         while let Some(mut request) = self.callers[number].core.next_request() {
             // Planted bugs that alter views need whole views, not deltas.
             let misreads =
-                self.setup.planted == Some(Planted::KeepsOldRoute) || self.tampers_with_views();
-            if misreads && let Some(Ask::Subscribe(subscribe)) = &mut request.kind {
+                self.setup.planted == Some(PlantedBug::KeepsOldRoute) || self.tampers_with_views();
+            if misreads && let Some(RequestKind::Subscribe(subscribe)) = &mut request.kind {
                 subscribe.accepts_deltas = false;
             }
-            if let Some(Ask::Ack(ack)) = &request.kind {
+            if let Some(RequestKind::Ack(ack)) = &request.kind {
                 self.counts.acks += 1;
                 let used = self.callers[number].core.used(&ack.service);
                 if ack.revision >= lost_registry::FIRST {
@@ -311,61 +320,61 @@ impl World {
                     ));
                 }
             }
-            self.flow(stream, true, Flow::Request(request), 0);
+            self.flow(stream, true, StreamMessage::Request(request), 0);
         }
         Ok(())
     }
 
     /// Handles a message on the caller's stream.
-    pub(crate) fn heard(
+    pub(crate) fn on_stream_message(
         &mut self,
         number: usize,
         life: u64,
         stream: u64,
-        flow: Flow,
+        flow: StreamMessage,
     ) -> Result<(), String> {
         let caller = &mut self.callers[number];
         if caller.life != life || caller.stream != Some(stream) {
             return Ok(());
         }
         match flow {
-            Flow::Answer(mut response) => {
-                self.check_said(number, stream, &response)?;
+            StreamMessage::Response(mut response) => {
+                self.check_response(number, stream, &response)?;
                 self.tamper(number, &mut response);
-                self.misfit(number, &mut response);
+                self.maybe_corrupt_delta(number, &mut response);
                 let open_for = self.open_for(number);
                 let caller = &mut self.callers[number];
-                let heard = caller
+                let result = caller
                     .core
-                    .on_response(open_for, response, caller.chance.generator());
-                match heard {
+                    .on_response(open_for, response, caller.rng.generator());
+                match result {
                     Ok(None) => {}
                     Ok(Some(interval)) => {
-                        let wait = self.chance.between(100, interval.as_millis() as u64);
-                        self.caller_at(number, wait, CallerAction::Report);
+                        let wait = self.rng.between(100, interval.as_millis() as u64);
+                        self.schedule_caller_action(number, wait, CallerAction::Report);
                     }
                     Err(wait) => self.leave(number, wait),
                 }
-                self.look_later(number);
-                self.follow_soon(number)?;
+                self.schedule_timeout_check(number);
+                self.schedule_view_updates(number)?;
                 self.flush(number)
             }
-            Flow::Ended => {
-                if self.setup.planted == Some(Planted::CallerStaysDeaf) {
+            StreamMessage::Ended => {
+                if self.setup.planted == Some(PlantedBug::CallerMissesDisconnect) {
                     return Ok(());
                 }
                 let open_for = self.open_for(number);
                 let caller = &mut self.callers[number];
-                let wait = caller.core.on_broken(open_for, caller.chance.generator());
+                let wait = caller.core.on_broken(open_for, caller.rng.generator());
                 self.leave(number, wait);
                 Ok(())
             }
-            Flow::Opened | Flow::Request(_) => Ok(()),
+            StreamMessage::Opened | StreamMessage::Request(_) => Ok(()),
         }
     }
 
     /// Schedules the use of new views for calls. In production, a separate task does this.
-    fn follow_soon(&mut self, number: usize) -> Result<(), String> {
+    fn schedule_view_updates(&mut self, number: usize) -> Result<(), String> {
         for (service, name) in SERVICES.iter().enumerate() {
             let caller = &mut self.callers[number];
             let known = caller.core.received(name);
@@ -373,12 +382,12 @@ impl World {
                 continue;
             }
             caller.followed[service] = known;
-            if self.setup.planted == Some(Planted::AckBeforeSwap) {
+            if self.setup.planted == Some(PlantedBug::AckBeforeSwap) {
                 self.callers[number].core.acknowledge(name, known.0);
                 self.flush(number)?;
             }
-            let wait = self.chance.between(0, 15);
-            self.caller_at(number, wait, CallerAction::Follow(service));
+            let wait = self.rng.between(0, 15);
+            self.schedule_caller_action(number, wait, CallerAction::ApplyView(service));
         }
         Ok(())
     }
@@ -392,8 +401,8 @@ impl World {
             .filter(|instances| !instances.is_empty())
             .count() as u64;
         let caller = &mut self.callers[number];
-        let rng = caller.chance.generator();
-        let wishes = caller.core.apply_view(SERVICES[service], now, rng);
+        let rng = caller.rng.generator();
+        let commands = caller.core.apply_view(SERVICES[service], now, rng);
         let used = caller.core.used(SERVICES[service]);
         if before >= lost_registry::FIRST && used < lost_registry::FIRST {
             caller.picks[service].floor = 0;
@@ -409,8 +418,8 @@ impl World {
             Some(missed) => held.extend(missed),
             None => held.clear(),
         }
-        for wish in wishes {
-            self.fulfil(number, service, wish);
+        for command in commands {
+            self.execute_connection_command(number, service, command);
         }
         let caller = &mut self.callers[number];
         let held = &caller.picks[service].held;
@@ -421,41 +430,45 @@ impl World {
         // Check now and again below: calls can start in between, and the next step may change the
         // order of groups.
         self.expect_picks(number, service)?;
-        self.look_after(number, service, true)?;
+        self.tick_balancer(number, service, true)?;
         self.expect_picks(number, service)?;
         // The ack follows after the last call with an older picker has started.
-        let wait = if self.chance.per_mille(20) {
-            self.chance.between(5, 100)
+        let wait = if self.rng.per_mille(20) {
+            self.rng.between(5, 100)
         } else {
-            self.chance.between(0, 2)
+            self.rng.between(0, 2)
         };
-        self.caller_at(number, wait, CallerAction::Confirm(service));
+        self.schedule_caller_action(number, wait, CallerAction::Ack(service));
         self.try_waiting(number, service)
     }
 
     /// Runs the load balancing of a service for what is due, and records which instances are
     /// ejected.
-    pub(crate) fn look_after(
+    pub(crate) fn tick_balancer(
         &mut self,
         number: usize,
         service: usize,
-        takes_notice: bool,
+        updates_picker: bool,
     ) -> Result<(), String> {
         let now = Duration::from_millis(self.now);
         let caller = &mut self.callers[number];
-        let rng = caller.chance.generator();
-        let (wishes, due) = (caller.core).tick(SERVICES[service], now, takes_notice, rng);
-        for wish in wishes {
-            self.fulfil(number, service, wish);
+        let rng = caller.rng.generator();
+        let (commands, due) = (caller.core).tick(SERVICES[service], now, updates_picker, rng);
+        for command in commands {
+            self.execute_connection_command(number, service, command);
         }
         if let Some(due) = due {
             // Round up to whole milliseconds, so that it does not run too early.
             let at = due.as_nanos().div_ceil(1_000_000) as u64;
             let at = at.max(self.now + 1);
-            let agreed = &mut self.callers[number].look_after_at[service];
+            let agreed = &mut self.callers[number].next_balancer_tick[service];
             if at < *agreed {
                 *agreed = at;
-                self.caller_at(number, at - self.now, CallerAction::LookAfter(service, at));
+                self.schedule_caller_action(
+                    number,
+                    at - self.now,
+                    CallerAction::TickBalancer(service, at),
+                );
             }
         }
         let caller = &mut self.callers[number];

@@ -7,12 +7,12 @@ use trimtab_tests::simulated_caller::{ConnectionCommand, ConnectionState};
 use crate::callers::CallerAction;
 use crate::fleet::Instance;
 use crate::packet::Node;
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 use crate::world::{SERVICES, World};
 
 /// The first and the longest delay before a broken connection is opened again, in milliseconds.
-const RETRY_FIRST: u64 = 50;
-const RETRY_MOST: u64 = 3_000;
+const BACKOFF_MIN: u64 = 50;
+const BACKOFF_MAX: u64 = 3_000;
 /// The time after which an attempt to connect fails, in milliseconds.
 const CONNECT_TIMEOUT: u64 = 1_000;
 
@@ -32,13 +32,18 @@ pub(crate) struct Connection {
 }
 
 impl World {
-    pub(crate) fn fulfil(&mut self, number: usize, service: usize, wish: ConnectionCommand) {
-        let peer = match &wish {
+    pub(crate) fn execute_connection_command(
+        &mut self,
+        number: usize,
+        service: usize,
+        command: ConnectionCommand,
+    ) {
+        let peer = match &command {
             ConnectionCommand::Open(address) => self.instance_at(service, address),
             _ => 0,
         };
         let connections = &mut self.callers[number].connections[service];
-        match wish {
+        match command {
             ConnectionCommand::Open(address) => {
                 let connection = Connection {
                     state: ConnectionState::Connecting,
@@ -46,19 +51,27 @@ impl World {
                     is_verified: true,
                     attempt: 0,
                     has_waited: false,
-                    retry_after: RETRY_FIRST,
+                    retry_after: BACKOFF_MIN,
                 };
                 connections.insert(Arc::clone(&address), connection);
                 let id = format!("i{peer}");
                 self.callers[number].opened(service, &id);
-                let wait = self.chance.between(1, 8);
-                self.caller_at(number, wait, CallerAction::Connect(service, address, 0));
+                let wait = self.rng.between(1, 8);
+                self.schedule_caller_action(
+                    number,
+                    wait,
+                    CallerAction::Connect(service, address, 0),
+                );
             }
             ConnectionCommand::Retry(address) => {
                 if let Some(connection) = connections.get_mut(&address) {
                     connection.attempt += 1;
                     let attempt = connection.attempt;
-                    self.caller_at(number, 1, CallerAction::Connect(service, address, attempt));
+                    self.schedule_caller_action(
+                        number,
+                        1,
+                        CallerAction::Connect(service, address, attempt),
+                    );
                 }
             }
             ConnectionCommand::Close(address) => {
@@ -84,14 +97,14 @@ impl World {
             return Ok(());
         }
         if reaches {
-            connection.retry_after = RETRY_FIRST;
+            connection.retry_after = BACKOFF_MIN;
             connection.peer = instance;
             return self.set_connection_state(number, service, address, ConnectionState::Connected);
         }
         if !is_dead && !connection.has_waited {
             connection.has_waited = true;
             let again = CallerAction::Connect(service, Arc::clone(address), attempt);
-            self.caller_at(number, CONNECT_TIMEOUT, again);
+            self.schedule_caller_action(number, CONNECT_TIMEOUT, again);
             return Ok(());
         }
         self.set_connection_state(number, service, address, ConnectionState::Disconnected)
@@ -115,19 +128,19 @@ impl World {
         if state == ConnectionState::Disconnected {
             connection.is_verified = false;
             let wait = caller
-                .chance
+                .rng
                 .between(connection.retry_after / 2, connection.retry_after);
-            connection.retry_after = (2 * connection.retry_after).min(RETRY_MOST);
+            connection.retry_after = (2 * connection.retry_after).min(BACKOFF_MAX);
             let again = CallerAction::Connect(service, Arc::clone(address), connection.attempt);
-            self.caller_at(number, wait, again);
+            self.schedule_caller_action(number, wait, again);
         }
         let caller = &mut self.callers[number];
         let name = SERVICES[service];
         caller.core.set_connection(name, address, state);
-        let is_unnoticed = planted == Some(Planted::LossOfConnectionUnnoticed)
+        let is_unnoticed = planted == Some(PlantedBug::ConnectionLossUnnoticed)
             && state == ConnectionState::Disconnected;
         if !is_unnoticed {
-            self.look_after(number, service, true)?;
+            self.tick_balancer(number, service, true)?;
         }
         self.expect_picks(number, service)?;
         self.try_waiting(number, service)
@@ -160,20 +173,29 @@ impl World {
     pub(crate) fn reaches(&self, caller: usize, instance: usize) -> bool {
         let (here, there) = (Node::Caller(caller), Node::Instance(instance));
         !self.fleet[instance].is_dead()
-            && self.network.cut_until(self.now, here, there).is_none()
-            && self.network.cut_until(self.now, there, here).is_none()
+            && self
+                .network
+                .partitioned_until(self.now, here, there)
+                .is_none()
+            && self
+                .network
+                .partitioned_until(self.now, there, here)
+                .is_none()
     }
 
     /// An instance's process ended. Connected callers notice it soon if packets from its machine
     /// reach them, and later if not.
-    pub(crate) fn instance_ended(&mut self, instance: usize) {
+    pub(crate) fn on_instance_exit(&mut self, instance: usize) {
         let address: Arc<str> = self.fleet[instance].address().into();
         for caller in 0..self.callers.len() {
             let there = (Node::Instance(instance), Node::Caller(caller));
-            let is_cut = self.network.cut_until(self.now, there.0, there.1).is_some();
+            let is_partitioned = self
+                .network
+                .partitioned_until(self.now, there.0, there.1)
+                .is_some();
             for service in self.callers[caller].has_connections_to(&address) {
-                let wait = self.chance.between(1, if is_cut { 7_000 } else { 10 });
-                self.caller_at(
+                let wait = self.rng.between(1, if is_partitioned { 7_000 } else { 10 });
+                self.schedule_caller_action(
                     caller,
                     wait,
                     CallerAction::Ping(service, Arc::clone(&address)),
@@ -183,13 +205,13 @@ impl World {
     }
 
     /// Cuts a caller and an instance off from each other until `until`.
-    pub(crate) fn cut_from_instance(&mut self, caller: usize, instance: usize, until: u64) {
+    pub(crate) fn partition_from_instance(&mut self, caller: usize, instance: usize, until: u64) {
         let (here, there) = (Node::Caller(caller), Node::Instance(instance));
-        self.network.cut(here, there, until);
+        self.network.partition(here, there, until);
         let address: Arc<str> = self.fleet[instance].address().into();
         for service in self.callers[caller].has_connections_to(&address) {
-            let wait = self.chance.between(2_000, 7_000);
-            self.caller_at(
+            let wait = self.rng.between(2_000, 7_000);
+            self.schedule_caller_action(
                 caller,
                 wait,
                 CallerAction::Ping(service, Arc::clone(&address)),

@@ -10,12 +10,12 @@ pub(crate) struct Counts {
     pub(crate) disk_errors: u64,
     pub(crate) bit_flips: u64,
     /// Replicas that stopped because of a flipped bit.
-    pub(crate) refusals: u64,
+    pub(crate) corruption_exits: u64,
     /// Replicas that lost synced data because of a flipped bit, and did not notice.
-    pub(crate) shortened: u64,
+    pub(crate) truncated_logs: u64,
     pub(crate) pauses: u64,
     pub(crate) blocked_disks: u64,
-    pub(crate) cuts: u64,
+    pub(crate) partitions: u64,
     pub(crate) transfers: u64,
     pub(crate) snapshots_sent: u64,
     pub(crate) applied: u64,
@@ -26,7 +26,7 @@ pub(crate) struct Counts {
     /// Calls that registered several instances.
     pub(crate) together: u64,
     pub(crate) expired: u64,
-    pub(crate) dark_zones: u64,
+    pub(crate) zone_partitions: u64,
     /// Instances that a rolling update replaced.
     pub(crate) rolled: u64,
     /// Addresses of dead instances that another process got.
@@ -36,10 +36,10 @@ pub(crate) struct Counts {
     pub(crate) views: u64,
     pub(crate) deltas: u64,
     /// Deltas that were altered, so that they did not fit the caller's view.
-    pub(crate) misfits: u64,
+    pub(crate) corrupted_deltas: u64,
     pub(crate) rivals: u64,
     /// Wrong reports to a replica that another replica's process has ended.
-    pub(crate) rumours: u64,
+    pub(crate) false_exit_reports: u64,
     pub(crate) stops: u64,
     pub(crate) flows: u64,
     pub(crate) acks: u64,
@@ -48,9 +48,9 @@ pub(crate) struct Counts {
     pub(crate) requests_lost: u64,
     /// Calls that an instance answered with an error, and that were not retried.
     pub(crate) requests_failed: u64,
-    pub(crate) repeats: u64,
+    pub(crate) retries: u64,
     /// Instances or releases that failed calls or were slow.
-    pub(crate) ailments: u64,
+    pub(crate) degradations: u64,
     pub(crate) switches: u64,
     /// Views that dropped instances which a caller kept.
     pub(crate) shrinks: u64,
@@ -68,7 +68,7 @@ pub(crate) struct Counts {
     /// Rollouts whose last step the leader made.
     pub(crate) shipped: u64,
     /// Rollouts that the leader rolled back because of their calls.
-    pub(crate) refused_releases: u64,
+    pub(crate) rolled_back_releases: u64,
     pub(crate) steps_back: u64,
     /// Moves of rollouts that reached the log in a later term.
     pub(crate) late_moves: u64,
@@ -85,11 +85,11 @@ impl Counts {
         self.crashes += other.crashes;
         self.disk_errors += other.disk_errors;
         self.bit_flips += other.bit_flips;
-        self.refusals += other.refusals;
-        self.shortened += other.shortened;
+        self.corruption_exits += other.corruption_exits;
+        self.truncated_logs += other.truncated_logs;
         self.pauses += other.pauses;
         self.blocked_disks += other.blocked_disks;
-        self.cuts += other.cuts;
+        self.partitions += other.partitions;
         self.transfers += other.transfers;
         self.snapshots_sent += other.snapshots_sent;
         self.applied += other.applied;
@@ -99,15 +99,15 @@ impl Counts {
         self.undecided += other.undecided;
         self.together += other.together;
         self.expired += other.expired;
-        self.dark_zones += other.dark_zones;
+        self.zone_partitions += other.zone_partitions;
         self.rolled += other.rolled;
         self.reused += other.reused;
         self.misdirected += other.misdirected;
         self.views += other.views;
         self.deltas += other.deltas;
-        self.misfits += other.misfits;
+        self.corrupted_deltas += other.corrupted_deltas;
         self.rivals += other.rivals;
-        self.rumours += other.rumours;
+        self.false_exit_reports += other.false_exit_reports;
         self.stops += other.stops;
         self.flows += other.flows;
         self.acks += other.acks;
@@ -115,8 +115,8 @@ impl Counts {
         self.waits += other.waits;
         self.requests_lost += other.requests_lost;
         self.requests_failed += other.requests_failed;
-        self.repeats += other.repeats;
-        self.ailments += other.ailments;
+        self.retries += other.retries;
+        self.degradations += other.degradations;
         self.switches += other.switches;
         self.shrinks += other.shrinks;
         self.moved += other.moved;
@@ -128,7 +128,7 @@ impl Counts {
         self.disks_lost += other.disks_lost;
         self.rollouts += other.rollouts;
         self.shipped += other.shipped;
-        self.refused_releases += other.refused_releases;
+        self.rolled_back_releases += other.rolled_back_releases;
         self.steps_back += other.steps_back;
         self.late_moves += other.late_moves;
         self.trace ^= other.trace;

@@ -18,7 +18,7 @@ pub(crate) fn check(
     command: &Command,
 ) -> Result<(), &'static str> {
     // The abort of a rollout also takes back those of its services that have had a later rollout.
-    let steered = match command {
+    let updated = match command {
         Command::UpdateRollout(asked) => Some(&asked.service),
         _ => None,
     };
@@ -43,15 +43,15 @@ pub(crate) fn check(
             if is_marked && new.weight(&group.name) > 0 {
                 return Err("a group that is rolled back has weight");
             }
-            let has_rule = (new.route()).is_some_and(|route| route.rules.names(&group.name));
+            let has_rule = (new.route()).is_some_and(|route| route.rules.targets(&group.name));
             if has_rule && (is_marked || group.retiring) {
                 return Err("a group that is rolled back or torn down has a rule");
             }
             // `rollouts/checks.rs` checks when a canary may get weight.
             let is_canary = |registry: &Registry| {
-                let services = steered.into_iter().chain([new.name()]);
+                let services = updated.into_iter().chain([new.name()]);
                 services
-                    .filter_map(|service| registry.rollouts().of_service(service).next())
+                    .filter_map(|service| registry.rollouts().for_service(service).next())
                     .filter_map(|newest| newest.canary(new.name()))
                     .any(|canary| canary.group == group.name)
             };

@@ -74,8 +74,8 @@ impl World {
     pub(crate) fn check_delayed_commands(&mut self) -> Result<(), String> {
         self.ledger.is_scripted = true;
 
-        let row = &ROWS[self.chance.index(ROWS.len())];
-        let is_replay = self.chance.per_mille(500);
+        let row = &ROWS[self.rng.index(ROWS.len())];
+        let is_replay = self.rng.per_mille(500);
         check(self, row, is_replay)
     }
 }
@@ -91,7 +91,7 @@ impl Log for World {
 
         // Like a client, it tries another replica if one is slow or has been removed.
         for _ in 0..300 {
-            let replica = self.chance.between(1, self.replicas());
+            let replica = self.rng.between(1, self.replicas());
             let mut out = Outbox::default();
             out.call(Node::Operator, replica, 0, Request::Propose(bytes.clone()));
             self.dispatch(Node::Operator, out, 0);
@@ -106,7 +106,7 @@ impl Log for World {
 
     fn elect(&mut self) -> Result<(), String> {
         let term = self.registry().applied().term;
-        self.crash_if_up(self.leader_in_office().ok_or("no leader")?);
+        self.crash_if_up(self.current_leader().ok_or("no leader")?);
 
         for _ in 0..300 {
             self.run_until(self.now + 100)?;

@@ -10,7 +10,7 @@ use trimtab_registry::view::ServiceView;
 use trimtab_tests::simulated_caller::ConnectionState;
 
 use crate::callers::Caller;
-use crate::vanished_instances::Missed;
+use crate::vanished_instances::RetainedInstances;
 
 /// The instances that may get calls.
 #[derive(Debug)]
@@ -19,14 +19,14 @@ pub(crate) struct Expected {
     /// Whether calls follow the route's weights, and not a fallback.
     pub(crate) weighted: bool,
     /// The groups that carry the calls.
-    pub(crate) groups: BTreeMap<String, Carrying>,
+    pub(crate) groups: BTreeMap<String, ServingGroup>,
     /// All groups with weight, whether they carry calls or not.
     pub(crate) weights: Vec<(String, u32)>,
 }
 
 /// A group that carries calls.
 #[derive(Debug)]
-pub(crate) struct Carrying {
+pub(crate) struct ServingGroup {
     pub(crate) weight: u32,
     pub(crate) has_connection: bool,
     /// The instances that may be picked.
@@ -50,7 +50,7 @@ impl Member {
     }
 }
 
-impl Carrying {
+impl ServingGroup {
     pub(crate) fn has(&self, id: &str) -> bool {
         self.instances.iter().any(|member| member.id == id)
     }
@@ -61,7 +61,7 @@ impl Carrying {
 pub(crate) fn expect(
     revision: u64,
     view: Option<&ServiceView>,
-    held: &Missed,
+    held: &RetainedInstances,
     caller: &Caller,
     service: usize,
 ) -> Expected {
@@ -101,10 +101,10 @@ pub(crate) fn expect(
                 continue;
             }
             let members = members(view, name, held, caller, service);
-            let carrying = carrying(weight(name), &members);
+            let serving_group = serving_group(weight(name), &members);
             expected
                 .groups
-                .extend(carrying.map(|group| (name.to_string(), group)));
+                .extend(serving_group.map(|group| (name.to_string(), group)));
         }
         if !expected.groups.is_empty() {
             expected.weighted = level == 0;
@@ -118,7 +118,7 @@ pub(crate) fn expect(
 fn members(
     view: Option<&ServiceView>,
     group: &GroupName,
-    held: &Missed,
+    held: &RetainedInstances,
     caller: &Caller,
     service: usize,
 ) -> Vec<Member> {
@@ -152,7 +152,7 @@ fn members(
 }
 
 /// `None` if no endpoint of the group is connected, or connecting for the first time.
-fn carrying(weight: u32, candidates: &[Member]) -> Option<Carrying> {
+fn serving_group(weight: u32, candidates: &[Member]) -> Option<ServingGroup> {
     if candidates
         .iter()
         .all(|member| member.state == ConnectionState::Disconnected)
@@ -173,7 +173,7 @@ fn carrying(weight: u32, candidates: &[Member]) -> Option<Carrying> {
     let panics = connected().any(|member| member.is_ready) && 2 * preferred < whole;
     let all = panics || !connected().any(|member| member.is_ready);
     let instances = connected().filter(|member| all || is_preferred(member));
-    Some(Carrying {
+    Some(ServingGroup {
         weight,
         has_connection: connected().next().is_some(),
         instances: instances.cloned().collect(),

@@ -1,10 +1,10 @@
 //! The failures of a run. The seed decides which kinds of failures a run has.
 
-use crate::chance::Chance;
 use crate::disk::Disk;
-use crate::fleet::{Ailment, Instance, Life, ZONES};
+use crate::fleet::{Degradation, Instance, Lifecycle, ZONES};
 use crate::host::campaign_now;
 use crate::packet::{Node, Outbox};
+use crate::rng::SimRng;
 use crate::world::{Event, GROUPS, SERVICES, World};
 
 /// The number of kinds that happen at random times. Each kind has one bit in `World::kinds`.
@@ -16,9 +16,9 @@ pub(crate) const SLOW_DISKS: u64 = 7;
 /// A replica stands still for up to 15 seconds.
 pub(crate) const PAUSES: u64 = 8;
 /// Instances fail calls, or are slow.
-const ILLNESS: u64 = 15;
+const DEGRADATIONS: u64 = 15;
 /// A replica crashes right after it entered a new term, and perhaps voted.
-const AFTER_A_VOTE: u64 = 16;
+const CRASHES_AFTER_VOTE: u64 = 16;
 /// A bit changes on the disk of a replica. In one run, this is always the same replica.
 const BIT_FLIPS: u64 = 17;
 /// A second candidate asks for the vote of a replica that has voted, crashed and restarted.
@@ -38,127 +38,125 @@ impl World {
         if self.healed {
             return Ok(());
         }
-        let mut next = self.now + self.chance.between(50, 1_200);
+        let mut next = self.now + self.rng.between(50, 1_200);
         // A step back needs one leader for 12 seconds.
-        if self.ledger.rollouts.has_incidents && self.chance.per_mille(150) {
+        if self.ledger.rollouts.has_incidents && self.rng.per_mille(150) {
             next += 14_000;
         }
         self.at(next, Event::Fault);
         // This happens more often than other failures, because only several failed calls in a row
         // have an effect.
-        if self.kinds & (1 << ILLNESS) != 0 && self.chance.per_mille(250) {
-            self.make_ill();
+        if self.kinds & (1 << DEGRADATIONS) != 0 && self.rng.per_mille(250) {
+            self.degrade_instances();
         }
-        let kind = self.chance.between(0, KINDS - 1);
+        let kind = self.rng.between(0, KINDS - 1);
         if self.kinds & (1 << kind) == 0 {
             return Ok(());
         }
-        let replica = self.chance.between(1, self.replicas());
+        let replica = self.rng.between(1, self.replicas());
         match kind {
-            0 => self.make_weather(),
+            0 => self.degrade_network(),
             1 => self.isolate(replica, true),
             2 => self.isolate(replica, false),
-            3 => self.cut_two(),
+            3 => self.partition_pair(),
             CRASHES => self.crash_if_up(replica),
-            5 => self.doom(replica),
+            5 => self.crash_during_write(replica),
             6 => self.break_disk(replica),
             SLOW_DISKS if self.kinds & (1 << BLOCKED_DISKS) != 0 => self.block_disk(replica),
             SLOW_DISKS => self.slow_disk(replica),
-            PAUSES => self.stop_for_a_while(replica),
-            9 => return self.stop_in_order(replica),
-            10 => self.end_an_instance(),
+            PAUSES => self.pause_replica(replica),
+            9 => return self.stop_gracefully(replica),
+            10 => self.terminate_instance(),
             11 => self.crash_all(),
-            12 => self.restart_a_caller(),
-            13 => self.cut_a_caller_off(),
-            _ => self.darken_a_zone(replica),
+            12 => self.restart_caller(),
+            13 => self.partition_caller(),
+            _ => self.partition_zone(replica),
         }
         Ok(())
     }
 
-    fn make_weather(&mut self) {
-        self.network.lost = self.chance.between(0, 150);
-        self.network.late = self.chance.between(0, 150);
-        self.network.doubled = self.chance.between(0, 150);
+    fn degrade_network(&mut self) {
+        self.network.lost = self.rng.between(0, 150);
+        self.network.late = self.rng.between(0, 150);
+        self.network.duplicated = self.rng.between(0, 150);
     }
 
     /// Cuts a replica off from all others, in one or both directions.
     fn isolate(&mut self, replica: u64, both: bool) {
-        let until = self.now + self.chance.between(200, 6_000);
-        let outward = self.chance.per_mille(500);
+        let until = self.now + self.rng.between(200, 6_000);
+        let outward = self.rng.per_mille(500);
         for other in 1..=self.replicas() {
             let (here, there) = (Node::Replica(replica), Node::Replica(other));
             if both || outward {
-                self.network.cut(here, there, until);
+                self.network.partition(here, there, until);
             }
             if both || !outward {
-                self.network.cut(there, here, until);
+                self.network.partition(there, here, until);
             }
         }
-        self.counts.cuts += 1;
+        self.counts.partitions += 1;
     }
 
     /// Cuts a replica off from another replica, an instance or a caller.
-    fn cut_two(&mut self) {
-        let replica = Node::Replica(self.chance.between(1, self.replicas()));
-        let other = match self.chance.between(0, 3) {
-            0 | 1 => Node::Replica(self.chance.between(1, self.replicas())),
-            2 => Node::Instance(self.chance.index(self.fleet.len())),
-            _ => Node::Caller(self.chance.index(self.callers.len())),
+    fn partition_pair(&mut self) {
+        let replica = Node::Replica(self.rng.between(1, self.replicas()));
+        let other = match self.rng.between(0, 3) {
+            0 | 1 => Node::Replica(self.rng.between(1, self.replicas())),
+            2 => Node::Instance(self.rng.index(self.fleet.len())),
+            _ => Node::Caller(self.rng.index(self.callers.len())),
         };
-        let until = self.now + self.chance.between(200, 8_000);
-        self.network.cut(replica, other, until);
-        if self.chance.per_mille(700) {
-            self.network.cut(other, replica, until);
+        let until = self.now + self.rng.between(200, 8_000);
+        self.network.partition(replica, other, until);
+        if self.rng.per_mille(700) {
+            self.network.partition(other, replica, until);
         }
         if let Node::Caller(caller) = other
             && let Some(stream) = self.callers[caller].stream
         {
-            self.ping_later(stream);
+            self.schedule_ping(stream);
         }
-        self.counts.cuts += 1;
+        self.counts.partitions += 1;
     }
 
     /// A replica hands leadership over or shuts down gracefully. Often this is the leader.
-    fn stop_in_order(&mut self, replica: u64) -> Result<(), String> {
-        let leader = (self.leader_in_office()).filter(|_| self.chance.per_mille(600));
+    fn stop_gracefully(&mut self, replica: u64) -> Result<(), String> {
+        let leader = (self.current_leader()).filter(|_| self.rng.per_mille(600));
         let replica = leader.unwrap_or(replica);
         let host = self.machines[replica as usize - 1].host.as_ref();
-        self.counts.transfers += u64::from(host.is_some_and(|host| host.leads()));
+        self.counts.transfers += u64::from(host.is_some_and(|host| host.is_leader()));
         if host.is_none_or(|host| host.stopping) {
             return Ok(());
         }
-        if self.chance.per_mille(500) {
+        if self.rng.per_mille(500) {
             return self.with_host(replica, crate::host::Host::hand_over);
         }
         self.with_host(replica, crate::host::Host::stop)
     }
 
     /// Sometimes replaces the process of a caller by a new one without any state.
-    fn restart_a_caller(&mut self) {
-        if self.chance.per_mille(400) {
-            let caller = self.chance.index(self.callers.len());
+    fn restart_caller(&mut self) {
+        if self.rng.per_mille(400) {
+            let caller = self.rng.index(self.callers.len());
             self.start_caller(caller);
         }
     }
 
     /// Cuts a caller off from some or all of the instances.
-    fn cut_a_caller_off(&mut self) {
-        let caller = self.chance.index(self.callers.len());
-        let of_a_thousand = [100, 500, 1_000][self.chance.index(3)];
-        let until = self.now + self.chance.between(200, 8_000);
+    fn partition_caller(&mut self) {
+        let caller = self.rng.index(self.callers.len());
+        let probability = [100, 500, 1_000][self.rng.index(3)];
+        let until = self.now + self.rng.between(200, 8_000);
         for instance in 0..self.fleet.len() {
-            if self.chance.per_mille(of_a_thousand) {
-                self.cut_from_instance(caller, instance, until);
+            if self.rng.per_mille(probability) {
+                self.partition_from_instance(caller, instance, until);
             }
         }
-        self.counts.cuts += 1;
+        self.counts.partitions += 1;
     }
 
     pub(crate) fn crash_if_up(&mut self, replica: u64) {
         // A crash of the leader has the most effect, so it is chosen often.
-        let leader = self
-            .leader_in_office()
-            .filter(|_| self.chance.per_mille(500));
+        let leader = self.current_leader().filter(|_| self.rng.per_mille(500));
         let replica = leader.unwrap_or(replica);
         if self.machines[replica as usize - 1].host.is_some() {
             self.crash(replica);
@@ -166,26 +164,26 @@ impl World {
     }
 
     /// The process is killed in the middle of one of its next writes.
-    fn doom(&mut self, replica: u64) {
-        let operations = self.chance.between(0, 25);
+    fn crash_during_write(&mut self, replica: u64) {
+        let operations = self.rng.between(0, 25);
         let machine = &mut self.machines[replica as usize - 1];
         if machine.host.is_some() && machine.bad_until <= self.now {
-            machine.doomed = true;
-            machine.disk.doom_after(operations);
+            machine.crashes_during_write = true;
+            machine.disk.lose_power_after(operations);
         }
     }
 
     fn break_disk(&mut self, replica: u64) {
-        let until = self.now + self.chance.between(300, 4_000);
-        let operations = self.chance.between(0, 25);
-        let is_full = self.chance.per_mille(400);
+        let until = self.now + self.rng.between(300, 4_000);
+        let operations = self.rng.between(0, 25);
+        let is_full = self.rng.per_mille(400);
         let machine = &mut self.machines[replica as usize - 1];
-        if machine.doomed {
+        if machine.crashes_during_write {
             return;
         }
         machine.bad_until = until;
         if is_full {
-            machine.disk.leave_room(0)
+            machine.disk.set_free_space(0)
         } else {
             machine.disk.fail_after(operations)
         }
@@ -194,32 +192,32 @@ impl World {
     }
 
     fn slow_disk(&mut self, replica: u64) {
-        let until = self.now + self.chance.between(500, 6_000);
+        let until = self.now + self.rng.between(500, 6_000);
         self.machines[replica as usize - 1].slow_until = until;
     }
 
-    fn stop_for_a_while(&mut self, replica: u64) {
-        let longest = [800, 3_000, 15_000][self.chance.index(3)];
-        let length = self.chance.between(100, longest);
+    fn pause_replica(&mut self, replica: u64) {
+        let longest = [800, 3_000, 15_000][self.rng.index(3)];
+        let length = self.rng.between(100, longest);
         self.pause(replica, length);
         self.counts.pauses += 1;
     }
 
-    fn end_an_instance(&mut self) {
-        let number = self.chance.index(self.fleet.len());
+    fn terminate_instance(&mut self) {
+        let number = self.rng.index(self.fleet.len());
         let instance = &mut self.fleet[number];
-        if instance.life != Life::Alive {
+        if instance.life != Lifecycle::Alive {
             return;
         }
-        if self.chance.per_mille(300) {
-            instance.life = Life::Leaving;
+        if self.rng.per_mille(300) {
+            instance.life = Lifecycle::Leaving;
             return;
         }
         let mut out = Outbox::default();
         instance.die(&mut out);
         let node = instance.node();
-        self.carry_away(node, out);
-        self.notice_an_end(number);
+        self.dispatch_now(node, out);
+        self.detect_instance_exit(number);
         self.reuse_address(number);
     }
 
@@ -233,7 +231,7 @@ impl World {
             .filter(|instance| instance.port == port)
             .count()
             > 1;
-        if was_reused || self.chance.per_mille(300) {
+        if was_reused || self.rng.per_mille(300) {
             return;
         }
         let service = if self.fleet[dead].service.as_str() == SERVICES[0] {
@@ -242,16 +240,16 @@ impl World {
             SERVICES[0]
         };
         let (number, replicas) = (self.fleet.len(), self.replicas());
-        let names = (service, GROUPS[self.chance.index(GROUPS.len())]);
-        let mut instance = Instance::new(number, names, replicas, &mut self.chance);
+        let names = (service, GROUPS[self.rng.index(GROUPS.len())]);
+        let mut instance = Instance::new(number, names, replicas, &mut self.rng);
         instance.port = port;
-        let born = self.now + self.chance.between(1, 3_000);
-        self.enlist(born, instance);
+        let starts_at = self.now + self.rng.between(1, 3_000);
+        self.add_instance(starts_at, instance);
         self.counts.reused += 1;
     }
 
     fn crash_all(&mut self) {
-        if self.chance.per_mille(700) {
+        if self.rng.per_mille(700) {
             return;
         }
         for replica in 1..=self.replicas() {
@@ -263,10 +261,10 @@ impl World {
 
     /// Cuts all instances of a zone off from one or all replicas, often for longer than their TTL.
     /// The instances stay alive, and register again afterwards.
-    fn darken_a_zone(&mut self, replica: u64) {
-        let zone = ZONES[self.chance.index(ZONES.len())];
-        let until = self.now + self.chance.between(1_000, 12_000);
-        let replicas = if self.chance.per_mille(500) {
+    fn partition_zone(&mut self, replica: u64) {
+        let zone = ZONES[self.rng.index(ZONES.len())];
+        let until = self.now + self.rng.between(1_000, 12_000);
+        let replicas = if self.rng.per_mille(500) {
             1..=self.replicas()
         } else {
             replica..=replica
@@ -274,47 +272,47 @@ impl World {
         for instance in self.fleet.iter().filter(|instance| instance.zone() == zone) {
             for replica in replicas.clone() {
                 let (here, there) = (instance.node(), Node::Replica(replica));
-                self.network.cut(here, there, until);
-                self.network.cut(there, here, until);
+                self.network.partition(here, there, until);
+                self.network.partition(there, here, until);
             }
         }
-        self.counts.dark_zones += 1;
+        self.counts.zone_partitions += 1;
     }
 
     /// Makes one instance, or all instances of a release, fail calls or respond slowly. They stay
     /// alive and reachable. This may continue after the other failures have ended.
-    fn make_ill(&mut self) {
-        let first = self.chance.index(self.fleet.len());
-        let all = self.chance.per_mille(150);
-        let is_slow = self.chance.per_mille(300);
-        let ailment = Ailment {
-            until: self.now + self.chance.between(1_000, 15_000),
-            failing: [0, 300, 700, 1_000][if is_slow { 0 } else { 1 + self.chance.index(3) }],
+    fn degrade_instances(&mut self) {
+        let first = self.rng.index(self.fleet.len());
+        let all = self.rng.per_mille(150);
+        let is_slow = self.rng.per_mille(300);
+        let degradation = Degradation {
+            until: self.now + self.rng.between(1_000, 15_000),
+            failing: [0, 300, 700, 1_000][if is_slow { 0 } else { 1 + self.rng.index(3) }],
             slower: if is_slow { 1_500 } else { 0 },
         };
         let release = self.fleet[first].release();
         for number in 0..self.fleet.len() {
             if number == first || all && self.fleet[number].release() == release {
-                self.fleet[number].ail(ailment);
+                self.fleet[number].degrade(degradation);
             }
         }
-        self.counts.ailments += 1;
+        self.counts.degradations += 1;
     }
 
     /// Called after a replica entered a new term. The replica may crash now. If it voted, another
     /// candidate may ask for its vote in the same term.
-    pub(crate) fn after_a_vote(&mut self, replica: u64, voted_for: Option<u64>) {
+    pub(crate) fn after_vote(&mut self, replica: u64, voted_for: Option<u64>) {
         if self.healed {
             return;
         }
         let has_kind = |kind: u64| self.kinds & (1 << kind) != 0;
         if let Some(candidate) = voted_for.filter(|_| has_kind(RIVALS))
-            && self.chance.per_mille(500)
+            && self.rng.per_mille(500)
         {
             return self.rival(replica, candidate);
         }
-        if has_kind(AFTER_A_VOTE) && self.chance.per_mille(400) {
-            let wait = self.chance.between(1, 15);
+        if has_kind(CRASHES_AFTER_VOTE) && self.rng.per_mille(400) {
+            let wait = self.rng.between(1, 15);
             self.crash_for(replica, wait);
         }
     }
@@ -325,17 +323,17 @@ impl World {
     fn rival(&mut self, voter: u64, candidate: u64) {
         let others = (1..=self.replicas()).filter(|id| ![voter, candidate].contains(id));
         let others: Vec<u64> = others.collect();
-        let until = self.now + self.chance.between(200, 700);
+        let until = self.now + self.rng.between(200, 700);
         for other in (1..=self.replicas()).filter(|id| *id != candidate) {
             let (from, to) = (Node::Replica(candidate), Node::Replica(other));
-            self.network.cut(from, to, until);
+            self.network.partition(from, to, until);
         }
-        let wait = self.chance.between(1, 3);
+        let wait = self.rng.between(1, 3);
         self.crash_for(voter, wait);
         if others.is_empty() {
             return;
         }
-        let rival = others[self.chance.index(others.len())];
+        let rival = others[self.rng.index(others.len())];
         let Some(host) = &self.machines[rival as usize - 1].host else {
             return;
         };
@@ -361,16 +359,16 @@ impl World {
 
     /// Changes a bit on the disk of a stopped replica. Only a minority of a quorum may lose data,
     /// so this is always the same replica.
-    pub(crate) fn flip_a_bit(&mut self, replica: u64) {
+    pub(crate) fn corrupt_disk(&mut self, replica: u64) {
         // The effect of a changed bit must not count as the discovery of a planted bug.
         let is_wanted = self.setup.planted.is_none() && self.kinds & (1 << BIT_FLIPS) != 0;
         let happens = !self.healed && is_wanted;
         let may = self.flipped.is_none_or(|flipped| flipped == replica) && self.may_lose(replica);
-        if happens && may && self.chance.per_mille(300) {
+        if happens && may && self.rng.per_mille(300) {
             self.flipped = Some(replica);
             self.counts.bit_flips += 1;
             let disk = &self.machines[replica as usize - 1].disk;
-            flip_bit(disk, &mut self.chance);
+            flip_bit(disk, &mut self.rng);
         }
     }
 
@@ -385,8 +383,8 @@ impl World {
             machine.slow_until = 0;
             machine.blocked_until = 0;
             machine.bad_until = 0;
-            machine.doomed = false;
-            machine.disk.repair();
+            machine.crashes_during_write = false;
+            machine.disk.heal();
             self.at(now, Event::Resume { replica });
             self.at(now + 1, Event::Restart { replica });
         }
@@ -394,13 +392,13 @@ impl World {
 }
 
 /// Changes one bit in a byte that is neither 0 nor unused space of the log.
-fn flip_bit(disk: &Disk, chance: &mut Chance) {
+fn flip_bit(disk: &Disk, rng: &mut SimRng) {
     let mut files = disk.files();
     let bytes = files.values_mut().flatten();
     let mut written: Vec<&mut u8> = bytes.filter(|byte| ![0, 0xfe].contains(*byte)).collect();
     if !written.is_empty() {
-        let place = chance.index(written.len());
-        *written[place] ^= 1 << chance.between(0, 7);
+        let place = rng.index(written.len());
+        *written[place] ^= 1 << rng.between(0, 7);
         disk.replace(files);
     }
 }

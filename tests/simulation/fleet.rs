@@ -15,9 +15,9 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Identity, Reason};
 use trimtab_server::raft::entry::encode_command;
 
-use self::machines::Company;
-use crate::chance::Chance;
-use crate::packet::{Answer, Node, Outbox, Reply, Request};
+use self::machines::Batch;
+use crate::packet::{Node, Outbox, Reply, Request, Response};
+use crate::rng::SimRng;
 
 /// How long an instance waits for the answer to a registration, in milliseconds.
 const REGISTER_TIMEOUT: u64 = 2_000;
@@ -28,8 +28,8 @@ pub(crate) const ZONES: [&str; 3] = ["a", "b", "c"];
 
 /// The state of an instance's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Life {
-    Unborn,
+pub(crate) enum Lifecycle {
+    NotStarted,
     Alive,
     /// It deregisters.
     Leaving,
@@ -51,7 +51,7 @@ pub(crate) struct Instance {
     pub(crate) id: InstanceId,
     group: GroupName,
     ttl: Ttl,
-    pub(crate) life: Life,
+    pub(crate) life: Lifecycle,
     pub(crate) lease: Option<LeaseKey>,
     starting: bool,
     pub(crate) replicas: u64,
@@ -61,9 +61,9 @@ pub(crate) struct Instance {
     /// The call that it waits for, and the deadline.
     waits: Option<(u64, u64)>,
     /// The other instances that its call registers.
-    company: Company,
+    batch: Batch,
     /// The newest entry whose outcome a client knew when this instance sent its command.
-    pub(crate) asked_after: u64,
+    pub(crate) requested_after: u64,
     /// The revision that it would read from the registry before registering.
     pub(crate) read_revision: Revision,
     next_renewal: u64,
@@ -71,14 +71,14 @@ pub(crate) struct Instance {
     pub(crate) is_noticed: bool,
     /// The capacity that it registers.
     pub(crate) capacity: u32,
-    ailment: Ailment,
+    degradation: Degradation,
     /// The route that it received from a lost registry.
     pub(crate) known_route: Option<Box<KnownRoute>>,
 }
 
 /// A problem of an instance that is alive and reachable.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Ailment {
+pub(crate) struct Degradation {
     pub(crate) until: u64,
     /// The number of failed calls per thousand.
     pub(crate) failing: u64,
@@ -91,7 +91,7 @@ impl Instance {
         number: usize,
         (service, group): (&str, &str),
         replicas: u64,
-        chance: &mut Chance,
+        rng: &mut SimRng,
     ) -> Self {
         Self {
             number,
@@ -101,38 +101,38 @@ impl Instance {
             service: ServiceName::parse(service).expect("a name"),
             id: InstanceId::parse(&format!("i{number}")).expect("an id"),
             group: GroupName::parse(group).expect("a name"),
-            ttl: Ttl::from_millis(chance.between(3_000, 9_000)).expect("in range"),
-            life: Life::Unborn,
+            ttl: Ttl::from_millis(rng.between(3_000, 9_000)).expect("in range"),
+            life: Lifecycle::NotStarted,
             lease: None,
-            starting: chance.per_mille(300),
+            starting: rng.per_mille(300),
             replicas,
-            replica: chance.between(1, replicas),
+            replica: rng.between(1, replicas),
             requests: 0,
             waits: None,
-            company: Company::new(),
-            asked_after: 0,
+            batch: Batch::new(),
+            requested_after: 0,
             read_revision: Revision::default(),
             next_renewal: 0,
             is_noticed: false,
-            capacity: [100, 100, 100, 50, 250][chance.index(5)],
-            ailment: Ailment::default(),
+            capacity: [100, 100, 100, 50, 250][rng.index(5)],
+            degradation: Degradation::default(),
             known_route: None,
         }
     }
 
     /// Gives the instance a problem.
-    pub(crate) fn ail(&mut self, ailment: Ailment) {
-        self.ailment = ailment;
+    pub(crate) fn degrade(&mut self, degradation: Degradation) {
+        self.degradation = degradation;
     }
 
     /// How long it takes to answer a call, and whether it fails.
-    pub(crate) fn serve(&self, now: u64, chance: &mut Chance) -> (u64, bool) {
-        let usual = chance.between(1, 60);
-        if now >= self.ailment.until {
+    pub(crate) fn serve(&self, now: u64, rng: &mut SimRng) -> (u64, bool) {
+        let usual = rng.between(1, 60);
+        if now >= self.degradation.until {
             return (usual, false);
         }
-        let longer = chance.between(0, self.ailment.slower);
-        (usual + longer, chance.per_mille(self.ailment.failing))
+        let longer = rng.between(0, self.degradation.slower);
+        (usual + longer, rng.per_mille(self.degradation.failing))
     }
 
     pub(crate) fn node(&self) -> Node {
@@ -156,29 +156,29 @@ impl Instance {
 
     /// Whether it is registered and able to serve.
     pub(crate) fn is_ready(&self) -> bool {
-        self.life == Life::Alive && self.lease.is_some() && !self.starting
+        self.life == Lifecycle::Alive && self.lease.is_some() && !self.starting
     }
 
     /// Whether the process has not started yet, or has ended.
     pub(crate) fn is_dead(&self) -> bool {
-        matches!(self.life, Life::Unborn | Life::Gone)
+        matches!(self.life, Lifecycle::NotStarted | Lifecycle::Gone)
     }
 
     /// The process dies, and its stream breaks.
     pub(crate) fn die(&mut self, out: &mut Outbox) {
-        self.life = Life::Gone;
+        self.life = Lifecycle::Gone;
         self.stream_broke(out);
     }
 
     /// Does what is due.
-    pub(crate) fn wake(&mut self, now: u64, chance: &mut Chance, out: &mut Outbox) {
-        if matches!(self.life, Life::Unborn) {
-            self.life = Life::Alive;
+    pub(crate) fn wake(&mut self, now: u64, rng: &mut SimRng, out: &mut Outbox) {
+        if matches!(self.life, Lifecycle::NotStarted) {
+            self.life = Lifecycle::Alive;
         }
-        if self.life == Life::Gone {
+        if self.life == Lifecycle::Gone {
             return;
         }
-        out.wakes.push(chance.between(80, 120));
+        out.wakes.push(rng.between(80, 120));
         if let Some((_, deadline)) = self.waits {
             if deadline > now {
                 return;
@@ -189,9 +189,9 @@ impl Instance {
             self.waits = None;
         }
         match (&self.lease, self.life) {
-            (None, Life::Alive) => self.register(now, out),
-            (None, _) => self.life = Life::Gone,
-            (Some(lease), Life::Leaving) => {
+            (None, Lifecycle::Alive) => self.register(now, out),
+            (None, _) => self.life = Lifecycle::Gone,
+            (Some(lease), Lifecycle::Leaving) => {
                 let lease = lease.clone();
                 self.propose(
                     now,
@@ -221,8 +221,8 @@ impl Instance {
             (Some(lease), _) if self.next_renewal <= now => {
                 let (via, key) = (self.replica, lease.clone());
                 // Without an answer, it asks the next replica well before the TTL is over.
-                let time_limit = self.ttl.as_millis() / 6;
-                self.ask(now + time_limit, Request::Renew { via, key }, out);
+                let timeout = self.ttl.as_millis() / 6;
+                self.send_request(now + timeout, Request::Renew { via, key }, out);
             }
             _ => {}
         }
@@ -230,14 +230,14 @@ impl Instance {
 
     /// Whether it still waits for the answer to this call.
     pub(crate) fn awaits(&self, call: u64) -> bool {
-        self.life != Life::Gone && self.waits.is_some_and(|(waited, _)| waited == call)
+        self.life != Lifecycle::Gone && self.waits.is_some_and(|(waited, _)| waited == call)
     }
 
     /// Handles the answer that it waits for.
-    pub(crate) fn answered(&mut self, now: u64, answer: Answer) {
+    pub(crate) fn on_response(&mut self, now: u64, response: Response) {
         self.waits = None;
-        match answer.reply {
-            Reply::Renewed { retire: true, .. } => self.life = Life::Leaving,
+        match response.reply {
+            Reply::Renewed { retire: true, .. } => self.life = Lifecycle::Leaving,
             Reply::Renewed { lost: true, .. } => self.lease = None,
             Reply::Renewed { .. } => self.next_renewal = now + self.ttl.as_millis() / 3,
             Reply::Decided { result, .. } => self.decided(now, result),
@@ -254,7 +254,7 @@ impl Instance {
             Ok(Outcome::StatusSet { .. }) => self.starting = false,
             Ok(Outcome::Deregistered { .. }) | Err(Rejection::GroupRetiring { .. }) => {
                 self.lease = None;
-                self.life = Life::Gone;
+                self.life = Lifecycle::Gone;
             }
             // The lease has ended, so it registers again.
             _ => self.lease = None,
@@ -307,16 +307,16 @@ impl Instance {
 
     fn register(&mut self, now: u64, out: &mut Outbox) {
         let first = self.registration(now);
-        let others = self.company.iter().map(|(_, own)| own.clone()).collect();
+        let others = self.batch.iter().map(|(_, own)| own.clone()).collect();
         self.propose(now, &RegisterBatch { first, others }.into(), out);
     }
 
     fn propose(&mut self, now: u64, command: &Command, out: &mut Outbox) {
         let bytes = encode_command(command);
-        self.ask(now + REGISTER_TIMEOUT, Request::Propose(bytes), out);
+        self.send_request(now + REGISTER_TIMEOUT, Request::Propose(bytes), out);
     }
 
-    fn ask(&mut self, deadline: u64, request: Request, out: &mut Outbox) {
+    fn send_request(&mut self, deadline: u64, request: Request, out: &mut Outbox) {
         self.requests += 1;
         self.waits = Some((self.requests, deadline));
         out.call(self.node(), self.replica, self.requests, request);

@@ -32,7 +32,7 @@ use trimtab_server::raft::removal::RemovalConfirmations;
 use trimtab_server::raft::request::Input;
 use trimtab_server::raft::serving::{Serving, ServingCheck};
 use trimtab_server::raft::snapshot::SnapshotTaskDone;
-use trimtab_server::raft::start::{found, join};
+use trimtab_server::raft::start::{bootstrap, join};
 use trimtab_server::raft::status::Role;
 use trimtab_server::raft::storage::records::Identity;
 use trimtab_server::raft::storage::store::Storage;
@@ -43,11 +43,11 @@ use self::controller::ControllerLoop;
 use self::observer::{Observer, SimulatedLessor};
 pub(crate) use self::others::campaign_now;
 use self::others::{Outgoing, UnknownSenders};
-use self::serving::{Asked, Gathering};
+use self::serving::{AckCollection, PendingRequest};
 use self::store::SimulatedStore;
 use crate::disk::Disk;
-use crate::packet::{Answer, Node, Outbox, Packet, Reply};
-use crate::planted::Planted;
+use crate::packet::{Node, Outbox, Packet, Reply, Response};
+use crate::planted::PlantedBug;
 use crate::rollouts::DecidedMove;
 
 mod blocked_disk;
@@ -68,11 +68,11 @@ const SEGMENT_BYTES: usize = 8 << 10;
 #[derive(Debug, Clone)]
 pub(crate) struct Setup {
     pub(crate) seed: u64,
-    pub(crate) founders: BTreeMap<u64, Member>,
+    pub(crate) initial_members: BTreeMap<u64, Member>,
     pub(crate) snapshot_count: u64,
     pub(crate) trailing_entries: u64,
     pub(crate) leases: LeaseSettings,
-    pub(crate) planted: Option<Planted>,
+    pub(crate) planted: Option<PlantedBug>,
 }
 
 /// The result of one round in which something was applied.
@@ -88,7 +88,7 @@ pub(crate) struct AppliedRound {
 
 /// What a process did since this was last collected.
 #[derive(Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct Effects {
     pub(crate) out: Outbox,
     /// Messages on watch streams. `None`: the replica ends the stream.
     pub(crate) flows: Vec<(u64, Option<WatchResponse>)>,
@@ -110,14 +110,14 @@ pub(crate) struct StartParams<'a> {
     pub(crate) disk: &'a Disk,
     pub(crate) disk_id: u64,
     /// Whether the replica founds the cluster if the disk is empty. Otherwise it waits to join.
-    pub(crate) founds: bool,
+    pub(crate) is_initial_member: bool,
 }
 
 /// Records whether a watch stream has new messages.
 #[derive(Debug)]
-struct News(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for News {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -125,14 +125,14 @@ impl Wake for News {
 
 /// The synced state that a replica must not lose.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct DurableState {
     term: u64,
     snapshot: u64,
     /// Term and index of the last entry.
     last: (u64, u64),
 }
 
-impl Kept {
+impl DurableState {
     /// Whether a part of this state is missing in the state that was found after a restart. Without
     /// a new snapshot, a log only grows, or entries of a later term replace others.
     pub(crate) fn is_missing_in(&self, found: &Self) -> bool {
@@ -160,26 +160,26 @@ pub(crate) struct Host {
     reports: Reports,
     rollouts: ControllerLoop,
     streams: BTreeMap<u64, WatchStream>,
-    news: Arc<News>,
+    wake_flag: Arc<WakeFlag>,
     waker: Waker,
-    asked: Vec<Asked>,
-    gathering: BTreeMap<u64, Gathering>,
+    pending: Vec<PendingRequest>,
+    ack_collections: BTreeMap<u64, AckCollection>,
     last_id: u64,
     leaderless_since: Option<u64>,
     /// The inputs of Raft that wait, while the disk blocks.
     blocked_inputs: Option<Vec<Input>>,
     serving_check: ServingCheck,
     /// When it next asks whether it was removed. `removal` has the answers.
-    asks_at: u64,
+    next_removal_check: u64,
     removal: RemovalConfirmations,
     unknown_senders: UnknownSenders,
     snapshot_task: Option<SnapshotTaskDone>,
     /// Whether this process founded the registry, without data.
-    has_founded: bool,
+    has_bootstrapped: bool,
     cut_off: bool,
     /// Whether it was told to shut down gracefully.
     pub(crate) stopping: bool,
-    pub(crate) done: Done,
+    pub(crate) done: Effects,
 }
 
 impl Host {
@@ -191,7 +191,7 @@ impl Host {
             life,
             disk,
             disk_id,
-            founds,
+            is_initial_member,
         } = params;
         let identity = Identity::without_cluster(id, disk_id);
         let path = Path::new("a simulated disk");
@@ -199,12 +199,12 @@ impl Host {
             Storage::open_on(path, disk.attach(), SEGMENT_BYTES, identity).map_err(|e| text(&e))?;
         let was_down = storage.identity().cluster_id != 0;
         if !was_down {
-            let begun = if founds {
-                found(&mut storage, &setup.founders)
+            let start_time = if is_initial_member {
+                bootstrap(&mut storage, &setup.initial_members)
             } else {
-                join(&mut storage, cluster_id(&setup.founders))
+                join(&mut storage, cluster_id(&setup.initial_members))
             };
-            begun.map_err(|e| text(&e))?;
+            start_time.map_err(|e| text(&e))?;
         }
         let observer = Observer {
             lessor: Arc::new(Mutex::new(SimulatedLessor::new(
@@ -230,7 +230,7 @@ impl Host {
             transport: Outgoing::default(),
         };
         let engine = ReadyHandler::start(&config, saved, parts).map_err(|e| text(&e))?;
-        let news = Arc::new(News(AtomicBool::new(false)));
+        let wake_flag = Arc::new(WakeFlag(AtomicBool::new(false)));
         let mut host = Self {
             role: Role::Follower,
             leader_id: 0,
@@ -247,25 +247,25 @@ impl Host {
             reports: Reports::default(),
             rollouts: ControllerLoop::default(),
             streams: BTreeMap::new(),
-            waker: Waker::from(Arc::clone(&news)),
-            news,
-            asked: Vec::new(),
-            gathering: BTreeMap::new(),
+            waker: Waker::from(Arc::clone(&wake_flag)),
+            wake_flag,
+            pending: Vec::new(),
+            ack_collections: BTreeMap::new(),
             // Ids are unique to this process, so that it ignores answers to an earlier one.
             last_id: incarnation * 1_000_000,
             leaderless_since: Some(now),
             blocked_inputs: None,
             serving_check: ServingCheck::default(),
-            asks_at: 0,
+            next_removal_check: 0,
             removal: RemovalConfirmations::default(),
             unknown_senders: UnknownSenders::default(),
             snapshot_task: None,
-            has_founded: founds && !was_down,
+            has_bootstrapped: is_initial_member && !was_down,
             cut_off: false,
             stopping: false,
-            done: Done::default(),
+            done: Effects::default(),
         };
-        host.note_position();
+        host.record_position();
         Ok(host)
     }
 
@@ -273,8 +273,8 @@ impl Host {
         self.engine.replica()
     }
 
-    pub(crate) fn kept(&mut self) -> Kept {
-        Kept {
+    pub(crate) fn kept(&mut self) -> DurableState {
+        DurableState {
             term: self.replica().term(),
             snapshot: self.replica().snapshot_index(),
             last: self.engine.parts().store.last,
@@ -289,7 +289,7 @@ impl Host {
         self.leader_id
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.role == Role::Leader
     }
 
@@ -308,8 +308,8 @@ impl Host {
         // In production, another thread does this work on a snapshot. It is done by now.
         let done = self.snapshot_task.take().map(Input::Snapshot);
         self.round(done.into_iter().collect(), 1)?;
-        self.notice_a_cut();
-        self.end_gathering();
+        self.detect_partition();
+        self.expire_ack_collections();
         self.control_rollouts();
         Ok(())
     }
@@ -323,7 +323,7 @@ impl Host {
     /// Shuts down gracefully: hands leadership over, and tells the callers on its streams.
     pub(crate) fn stop(&mut self) -> Result<(), FatalError> {
         self.stopping = true;
-        self.say_goodbye();
+        self.send_going_away();
         self.round(vec![Input::Stop], 0)
     }
 
@@ -354,7 +354,7 @@ impl Host {
         let input = match packet {
             Packet::Raft { disks, bytes, .. } => self.step(disks, bytes)?,
             Packet::Call(call) => self.serve(call),
-            Packet::Answer(Answer { id, path, reply }) => self.relay(id, path, reply),
+            Packet::Response(Response { id, path, reply }) => self.relay(id, path, reply),
         };
         match input {
             Some(input) => self.round(vec![input], 0),
@@ -370,7 +370,7 @@ impl Host {
     fn round(&mut self, inputs: Vec<Input>, ticks: u32) -> Result<(), FatalError> {
         if let Some(waiting) = &mut self.blocked_inputs {
             waiting.extend(inputs);
-            return self.answer_asked();
+            return self.respond_to_pending();
         }
         let before = self.replica().applied();
         let worked = self.engine.round(inputs, ticks);
@@ -378,15 +378,15 @@ impl Host {
             self.snapshot_task = Some(task.run());
         }
         self.fix_election_timeout();
-        self.note_position();
+        self.record_position();
         self.collect(before);
         worked?;
-        self.answer_asked()?;
-        self.tell_news();
+        self.respond_to_pending()?;
+        self.flush_streams();
         Ok(())
     }
 
-    fn note_position(&mut self) {
+    fn record_position(&mut self) {
         let status = self.engine.status();
         self.role = status.role;
         self.leader_id = status.leader_id;
@@ -428,8 +428,8 @@ impl Host {
             };
             self.done.out.sends.push((to, packet));
         }
-        let has_news = self.replica().applied() != before;
-        if !has_news && !self.engine.parts().store.was_restored() {
+        let has_updates = self.replica().applied() != before;
+        if !has_updates && !self.engine.parts().store.was_restored() {
             return;
         }
         let registry = self.replica().registry().clone();
@@ -442,19 +442,19 @@ impl Host {
         });
     }
 
-    fn notice_a_cut(&mut self) {
+    fn detect_partition(&mut self) {
         if self.replica().is_removed() {
-            self.say_goodbye();
-            self.ask_whether_removed();
+            self.send_going_away();
+            self.check_removal();
         }
         if self.leader_id != 0 && !self.is_halted {
             self.leaderless_since = None;
-            return self.say_cut_off(self.serving() != Serving::Yes);
+            return self.send_possibly_stale(self.serving() != Serving::Yes);
         }
         let since = *self.leaderless_since.get_or_insert(self.now);
         if self.now >= since + CUT_OFF_AFTER {
-            self.say_cut_off(true);
-            self.ask_whether_removed();
+            self.send_possibly_stale(true);
+            self.check_removal();
         }
     }
 
@@ -462,12 +462,14 @@ impl Host {
         match reply {
             Reply::Observed(observed) if path.is_empty() => self.observed(id, observed),
             Reply::Totals(replica, totals) if path.is_empty() => self.polled(id, replica, totals),
-            Reply::Removed(Some(word)) if path.is_empty() => return self.told_of_removal(id, word),
+            Reply::Removed(Some(notice)) if path.is_empty() => {
+                return self.on_removal_notice(id, notice);
+            }
             Reply::Removed(None) if path.is_empty() => {}
             Reply::Voter(replica, is_voter) if path.is_empty() => {
-                return self.told_of_voter(id, replica, is_voter);
+                return self.on_voter_response(id, replica, is_voter);
             }
-            reply => self.done.out.answer(id, path, reply),
+            reply => self.done.out.respond(id, path, reply),
         }
         None
     }

@@ -20,12 +20,12 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 use trimtab_server::callers::views::encode::encode_view;
-use trimtab_server::raft::conf_change::change_of;
-use trimtab_server::raft::entry::command_of;
+use trimtab_server::raft::conf_change::entry_cluster_change;
+use trimtab_server::raft::entry::entry_command;
 use trimtab_server::raft::membership::Members;
 
 use crate::host::AppliedRound;
-use crate::lost_registry::{self, Former};
+use crate::lost_registry::{self, LostRegistry};
 use crate::registry_rules::check_step;
 use crate::rollouts::RolloutLedger;
 
@@ -40,16 +40,16 @@ struct RecordedEntry {
 
 /// The keepalives that leaders have received. They show whether an expiry is correct.
 #[derive(Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct KeepaliveLog {
     /// When keepalives reached the socket of the current leader.
-    renewals: BTreeMap<LeaseKey, Reached>,
+    renewals: BTreeMap<LeaseKey, KeepaliveTimes>,
     /// Wrongly proposed expiries, by encoded command.
-    unjust: BTreeMap<Bytes, Vec<(LeaseKey, String)>>,
+    wrongful_expiries: BTreeMap<Bytes, Vec<(LeaseKey, String)>>,
 }
 
 /// The keepalives of one lease.
 #[derive(Clone, Copy, Debug)]
-struct Reached {
+struct KeepaliveTimes {
     /// When the last keepalive arrived that was in time.
     in_time: u64,
     /// When the first keepalive arrived after the lease was over.
@@ -61,19 +61,19 @@ struct Reached {
 const UNREAD_MAX_MS: u64 = 1_000;
 
 /// How long a lease lasts by the fastest clock, in milliseconds.
-fn lasts(ttl: Ttl) -> u64 {
+fn lease_duration(ttl: Ttl) -> u64 {
     ttl.as_millis() * 1_000 / (1_000 + crate::world::DRIFT_MAX)
 }
 
-impl Heard {
+impl KeepaliveLog {
     /// Records a keepalive that reached the socket of the current leader.
     pub(crate) fn renewed(&mut self, now: u64, key: &LeaseKey, ledger: &Ledger) {
         let service = ledger.registry.service(&key.service);
         let ttl = service
             .and_then(|service| service.instance(&key.instance))
-            .map(|instance| lasts(instance.ttl()));
+            .map(|instance| lease_duration(instance.ttl()));
         let granted = ledger.times.get(&key.lease.0).copied();
-        let since_granted = Reached {
+        let since_granted = KeepaliveTimes {
             in_time: granted.unwrap_or(now),
             late: None,
         };
@@ -99,21 +99,21 @@ impl Heard {
         command: Bytes,
         ledger: &Ledger,
     ) {
-        let mut unjust = Vec::new();
+        let mut wrongful_expiries = Vec::new();
         for key in keys {
             let service = ledger.registry.service(&key.service);
             let instance = service.and_then(|service| service.instance(&key.instance));
             let (Some(reached), Some(instance)) = (self.renewals.get(key), instance) else {
                 continue;
             };
-            let lasts = lasts(instance.ttl()).saturating_sub(2 * 200);
-            if now < reached.in_time + lasts {
+            let lease_duration = lease_duration(instance.ttl()).saturating_sub(2 * 200);
+            if now < reached.in_time + lease_duration {
                 let reason = format!("{key:?}: {reached:?}, proposed at {now}");
-                unjust.push((key.clone(), reason));
+                wrongful_expiries.push((key.clone(), reason));
             }
         }
-        if !unjust.is_empty() {
-            self.unjust.insert(command, unjust);
+        if !wrongful_expiries.is_empty() {
+            self.wrongful_expiries.insert(command, wrongful_expiries);
         }
     }
 }
@@ -129,17 +129,17 @@ pub(crate) struct Ledger {
     /// The members after each index at which a replica ended a round.
     members: BTreeMap<u64, Arc<Members>>,
     /// All views of the run, by service and first revision. `None`: the service had ended.
-    views: BTreeMap<(ServiceName, u64), Option<Shown>>,
+    views: BTreeMap<(ServiceName, u64), Option<RecordedView>>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     /// The current time. `times` has the time at which each entry was first applied.
     pub(crate) now: u64,
     times: BTreeMap<u64, u64>,
     /// The newest entry whose outcome was sent to a client.
-    pub(crate) newest_told: u64,
+    pub(crate) newest_acknowledged: u64,
     pub(crate) expired: u64,
     /// The registry that was lost before the run, if there was one.
-    pub(crate) former: Option<Former>,
+    pub(crate) former: Option<LostRegistry>,
     pub(crate) rollouts: RolloutLedger,
     /// Set once rollout moves come from a script, so there's no analysis to check them against.
     pub(crate) is_scripted: bool,
@@ -147,14 +147,14 @@ pub(crate) struct Ledger {
 
 /// A view, and what callers use to compare it.
 #[derive(Debug)]
-struct Shown {
+struct RecordedView {
     view: ServiceView,
     checksum: u64,
     /// Computed from the whole view.
     digest: u64,
 }
 
-impl Shown {
+impl RecordedView {
     fn new(view: ServiceView) -> Self {
         let update = encode_view(&view).update;
         let read = trimtab_proto::view::decode(&update).expect("a view");
@@ -180,18 +180,18 @@ impl Ledger {
             leaders: BTreeMap::new(),
             now: 0,
             times: BTreeMap::new(),
-            newest_told: 0,
+            newest_acknowledged: 0,
             expired: 0,
             former: None,
             rollouts: RolloutLedger::default(),
             is_scripted: false,
         };
-        ledger.note_state();
+        ledger.record_state();
         ledger
     }
 
     /// Records the leader of a term. Fails if another replica leads in the same term.
-    pub(crate) fn leads(&mut self, term: u64, replica: u64) -> Result<(), String> {
+    pub(crate) fn record_leader(&mut self, term: u64, replica: u64) -> Result<(), String> {
         let first = *self.leaders.entry(term).or_insert(replica);
         if first != replica {
             return Err(format!("{first} and {replica} both lead in term {term}"));
@@ -206,7 +206,11 @@ impl Ledger {
 
     /// Records what a replica applied. Fails if another replica applied something else at the same
     /// index.
-    pub(crate) fn applied(&mut self, round: AppliedRound, heard: &Heard) -> Result<(), String> {
+    pub(crate) fn applied(
+        &mut self,
+        round: AppliedRound,
+        keepalives: &KeepaliveLog,
+    ) -> Result<(), String> {
         let mut at = None;
         if let Some(restored) = round.restored_at {
             if !self.states.contains_key(&restored) {
@@ -219,7 +223,7 @@ impl Ledger {
                 return Err(format!("entry {} was applied after {at:?}", entry.index));
             }
             at = Some(entry.index);
-            self.entry(entry, heard)?;
+            self.entry(entry, keepalives)?;
         }
         let applied = round.registry.applied().index;
         if at != Some(applied) {
@@ -262,7 +266,7 @@ impl Ledger {
         result: &Result<Outcome, Rejection>,
     ) -> Result<(), String> {
         if self.results.get(&index) == Some(result) {
-            self.newest_told = self.newest_told.max(index);
+            self.newest_acknowledged = self.newest_acknowledged.max(index);
             return Ok(());
         }
         Err(format!(
@@ -271,7 +275,7 @@ impl Ledger {
     }
 
     /// Checks a view that a caller received.
-    pub(crate) fn shown(
+    pub(crate) fn check_view(
         &self,
         service: &ServiceName,
         revision: u64,
@@ -288,7 +292,7 @@ impl Ledger {
     }
 
     /// Checks the revision and the digest of a delta that a caller received.
-    pub(crate) fn led_to(
+    pub(crate) fn check_delta(
         &self,
         service: &ServiceName,
         revision: u64,
@@ -308,7 +312,7 @@ impl Ledger {
     }
 
     /// Checks a message to a caller that a service did not exist at this revision.
-    pub(crate) fn was_absent(&self, service: &ServiceName, revision: u64) -> Result<(), String> {
+    pub(crate) fn check_absent(&self, service: &ServiceName, revision: u64) -> Result<(), String> {
         if self.view_at(service, revision).is_none() {
             return Ok(());
         }
@@ -347,7 +351,7 @@ impl Ledger {
         let newest_first = newest_first.map(|((_, revision), shown)| (*revision, shown.as_ref()));
         let reused = newest_first.clone().find_map(|(_, shown)| shown);
         let reused = reused.map_or(0, |shown| shown.view.address_reuse.0);
-        let lists = |shown: &Shown| shown.view.instances.get(instance).is_some();
+        let lists = |shown: &RecordedView| shown.view.instances.get(instance).is_some();
         let without = newest_first.take_while(|(_, shown)| !shown.is_some_and(lists));
         without.last().is_some_and(|(removed, _)| removed > reused)
     }
@@ -360,10 +364,10 @@ impl Ledger {
             .collect()
     }
 
-    fn entry(&mut self, mut entry: Entry, heard: &Heard) -> Result<(), String> {
+    fn entry(&mut self, mut entry: Entry, keepalives: &KeepaliveLog) -> Result<(), String> {
         let index = entry.index;
-        let command = command_of(&entry).map_err(|error| error.to_string())?;
-        let change = change_of(&entry).map_err(|error| error.to_string())?;
+        let command = entry_command(&entry).map_err(|error| error.to_string())?;
+        let change = entry_cluster_change(&entry).map_err(|error| error.to_string())?;
         let recorded = RecordedEntry {
             term: entry.term,
             changes_members: entry.get_entry_type() != EntryType::EntryNormal,
@@ -396,9 +400,9 @@ impl Ledger {
                 let checked = (self.rollouts).check(states, (at, self.now), &command, is_accepted);
                 checked.map_err(|reason| format!("at {index}: {reason}: {command:?}"))?;
             }
-            self.check_living(&recorded.data, &command, &applied, heard)?;
+            self.check_live_instances(&recorded.data, &command, &applied, keepalives)?;
             self.results.insert(index, applied.outcome.clone());
-            self.note_views(&applied.events);
+            self.record_views(&applied.events);
         } else {
             self.registry.skip(at);
             if let Some(change) = change {
@@ -407,43 +411,44 @@ impl Ledger {
         }
         self.entries.insert(index, recorded);
         self.times.insert(index, self.now);
-        self.note_state();
+        self.record_state();
         Ok(())
     }
 
-    fn note_state(&mut self) {
+    fn record_state(&mut self) {
         let index = self.registry.applied().index;
         self.states.insert(index, self.registry.clone());
     }
 
-    fn note_views(&mut self, events: &[Event]) {
+    fn record_views(&mut self, events: &[Event]) {
         let index = self.registry.applied().index;
         for event in events {
             let (Event::ServiceChanged(service) | Event::ServiceEnded(service, _)) = event else {
                 continue;
             };
-            let view = self.registry.view(service).map(Shown::new);
+            let view = self.registry.view(service).map(RecordedView::new);
             let revision = view.as_ref().map_or(index, |shown| shown.view.revision.0);
             self.views.insert((service.clone(), revision), view);
         }
     }
 
     /// Checks that no instance is removed whose keepalives the leader received in time.
-    fn check_living(
+    fn check_live_instances(
         &mut self,
         data: &Bytes,
         command: &Command,
         applied: &Applied,
-        heard: &Heard,
+        keepalives: &KeepaliveLog,
     ) -> Result<(), String> {
         if !matches!(command, Command::ExpireLeases(_)) {
             return Ok(());
         }
-        let unjust = heard.unjust.get(data);
+        let wrongful_expiries = keepalives.wrongful_expiries.get(data);
         for event in &applied.events {
             if let Event::LeaseEnded { key } = event {
                 self.expired += 1;
-                let wronged = unjust.and_then(|all| all.iter().find(|(of, _)| of == key));
+                let wronged =
+                    wrongful_expiries.and_then(|all| all.iter().find(|(of, _)| of == key));
                 if let Some((_, reason)) = wronged {
                     return Err(format!("a living instance was removed: {reason}"));
                 }

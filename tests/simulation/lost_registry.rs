@@ -33,14 +33,14 @@ pub(crate) fn own(revision: u64) -> u64 {
 
 /// The last views of the lost registry.
 #[derive(Debug, Default)]
-pub(crate) struct Former {
+pub(crate) struct LostRegistry {
     views: BTreeMap<ServiceName, ServiceView>,
 }
 
-impl Former {
+impl LostRegistry {
     /// Creates the lost registry, in which all instances had registered, one release after the
     /// other.
-    pub(crate) fn of(fleet: &[Instance]) -> Self {
+    pub(crate) fn new(fleet: &[Instance]) -> Self {
         let mut registry = Registry::new();
         for (number, instance) in fleet.iter().enumerate() {
             let index = FIRST + number as u64;
@@ -70,7 +70,7 @@ impl Former {
         Some(Box::new(KnownRoute {
             cluster: CLUSTER,
             revision: view.route_revision,
-            told_at_ms: 0,
+            received_at_ms: 0,
             weights: view.route.weights.clone(),
             policy: view.route.policy,
             rules: view.route.rules.clone(),
@@ -83,15 +83,15 @@ impl Former {
     }
 
     /// The messages that a replica of the lost registry sent to a caller.
-    fn answers(&self) -> impl Iterator<Item = WatchResponse> + '_ {
+    fn responses(&self) -> impl Iterator<Item = WatchResponse> + '_ {
         let welcome = Kind::Welcome(Welcome {
             cluster_id: CLUSTER,
             ..Welcome::default()
         });
         let views = self.views.values();
         let views = views.map(|view| Kind::View(encode_view(view).update));
-        let said = std::iter::once(welcome).chain(views);
-        said.map(|kind| WatchResponse {
+        let response = std::iter::once(welcome).chain(views);
+        response.map(|kind| WatchResponse {
             kind: Some(kind),
             possibly_stale: false,
         })
@@ -100,22 +100,22 @@ impl Former {
 
 impl World {
     /// Gives a caller the views of the lost registry, if there was one.
-    pub(crate) fn remember_former(&mut self, number: usize) {
+    pub(crate) fn seed_lost_views(&mut self, number: usize) {
         let Some(former) = &self.ledger.former else {
             return;
         };
         let caller = &mut self.callers[number];
         caller.core.open(Duration::from_millis(self.now));
-        for answer in former.answers() {
-            let heard =
-                (caller.core).on_response(Duration::ZERO, answer, caller.chance.generator());
-            heard.expect("it stays");
+        for response in former.responses() {
+            let result =
+                (caller.core).on_response(Duration::ZERO, response, caller.rng.generator());
+            result.expect("it stays");
         }
         caller
             .core
-            .on_broken(Duration::ZERO, caller.chance.generator());
+            .on_broken(Duration::ZERO, caller.rng.generator());
         for service in 0..SERVICES.len() {
-            self.caller_at(number, 0, CallerAction::Follow(service));
+            self.schedule_caller_action(number, 0, CallerAction::ApplyView(service));
         }
     }
 

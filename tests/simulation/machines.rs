@@ -6,19 +6,19 @@ use std::time::Duration;
 use trimtab_registry::name::ServiceName;
 use trimtab_server::raft::error::FatalError;
 
-use crate::chance::Chance;
 use crate::disk::Disk;
-use crate::host::{Host, Kept, StartParams};
-use crate::packet::{Answer, Flow, Node, Packet, Reply};
-use crate::planted::Planted;
+use crate::host::{DurableState, Host, StartParams};
+use crate::packet::{Node, Packet, Reply, Response, StreamMessage};
+use crate::planted::PlantedBug;
+use crate::rng::SimRng;
 use crate::world::{DRIFT_MAX, Event, World};
 
 /// The time between two checks of leases in milliseconds, as in production.
-const CHECK_LEASES_EVERY: u64 = 100;
+const LEASE_CHECK_INTERVAL: u64 = 100;
 /// The length of a Raft tick in milliseconds, as in production.
 const TICK: u64 = 50;
 /// The maximum number of ticks that run after a pause, as in production.
-const TICKS_AT_ONCE: u64 = 2;
+const CATCH_UP_TICKS_MAX: u64 = 2;
 
 /// The machine of a replica, whether or not its process runs.
 pub(crate) struct ReplicaMachine {
@@ -27,7 +27,7 @@ pub(crate) struct ReplicaMachine {
     /// The id by which the other replicas know the disk.
     pub(crate) disk_id: u64,
     /// Whether the replica is a founder and still has its first disk.
-    founds: bool,
+    is_initial_member: bool,
     pub(crate) life: u64,
     pub(crate) host: Option<Host>,
     pub(crate) paused_until: u64,
@@ -39,7 +39,7 @@ pub(crate) struct ReplicaMachine {
     pub(crate) bad_until: u64,
     pub(crate) is_halted: bool,
     /// Whether one of the next writes will fail, as if the process was killed in it.
-    pub(crate) doomed: bool,
+    pub(crate) crashes_during_write: bool,
     pub(crate) slow_until: u64,
     pub(crate) blocked_until: u64,
     /// The consecutive ticks in which its callers should have used another replica.
@@ -47,37 +47,37 @@ pub(crate) struct ReplicaMachine {
     syncs: u64,
     /// The state after the last successful round. It was synced, and the messages of that round
     /// relied on it.
-    synced: Kept,
+    synced: DurableState,
     /// The revisions of the newest views when its process started. The process must not serve older
     /// ones.
     pub(crate) newest_at_start: BTreeMap<ServiceName, u64>,
     /// Whether the machine has no process, and starts none until an operator acts.
-    pub(crate) is_out: bool,
+    pub(crate) is_out_of_service: bool,
 }
 
 impl ReplicaMachine {
-    pub(crate) fn new(id: u64, chance: &mut Chance) -> Self {
+    pub(crate) fn new(id: u64, rng: &mut SimRng) -> Self {
         Self {
             id,
             disk: Disk::default(),
             disk_id: 10 + id,
-            founds: true,
+            is_initial_member: true,
             life: 0,
             host: None,
             paused_until: 0,
             inbox: Vec::new(),
-            rate: chance.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX),
+            rate: rng.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX),
             leases_checked_at: 0,
             bad_until: 0,
             is_halted: false,
-            doomed: false,
+            crashes_during_write: false,
             slow_until: 0,
             blocked_until: 0,
             ticks_with_callers: 0,
             syncs: 0,
-            synced: Kept::default(),
+            synced: DurableState::default(),
             newest_at_start: BTreeMap::new(),
-            is_out: false,
+            is_out_of_service: false,
         }
     }
 
@@ -85,11 +85,11 @@ impl ReplicaMachine {
     pub(crate) fn change_disk(&mut self, disk_id: u64) {
         self.disk = Disk::default();
         self.disk_id = disk_id;
-        self.founds = false;
-        self.synced = Kept::default();
+        self.is_initial_member = false;
+        self.synced = DurableState::default();
         self.syncs = 0;
-        self.doomed = false;
-        self.is_out = false;
+        self.crashes_during_write = false;
+        self.is_out_of_service = false;
     }
 }
 
@@ -119,21 +119,21 @@ impl World {
         machine.host = None;
         machine.life += 1;
         machine.inbox.clear();
-        cut_power(&machine.disk, &mut self.chance);
+        cut_power(&machine.disk, &mut self.rng);
         self.counts.stops += 1;
-        self.flip_a_bit(replica);
+        self.corrupt_disk(replica);
         self.end_streams_of(replica);
         let wait = if self.healed {
             10
         } else {
-            self.chance.between(20, 3_000)
+            self.rng.between(20, 3_000)
         };
         self.at(self.now + wait, Event::Restart { replica });
     }
 
     fn end_streams_of(&mut self, replica: u64) {
         for stream in self.streams_of(replica) {
-            self.end_dies(stream, true);
+            self.on_peer_exit(stream, true);
         }
     }
 
@@ -146,7 +146,7 @@ impl World {
         let elapsed = Duration::from_micros((now - machine.leases_checked_at) * machine.rate);
         machine.leases_checked_at = now;
         self.at(
-            now + CHECK_LEASES_EVERY,
+            now + LEASE_CHECK_INTERVAL,
             Event::CheckLeases { replica, life },
         );
         self.with_host(replica, |host| host.check_leases(elapsed))
@@ -160,7 +160,7 @@ impl World {
         let mut waiting = std::mem::take(&mut machine.inbox);
         // Timers that were due during the pause run before or after the messages that arrived.
         let mut ticks = 0;
-        let timers_first = self.chance.per_mille(500);
+        let timers_first = self.rng.per_mille(500);
         waiting.sort_by_key(|event| {
             let is_timer = matches!(event, Event::Tick { .. } | Event::CheckLeases { .. });
             is_timer != timers_first
@@ -168,11 +168,11 @@ impl World {
         for event in waiting {
             if matches!(event, Event::Tick { .. }) {
                 ticks += 1;
-                if ticks > TICKS_AT_ONCE {
+                if ticks > CATCH_UP_TICKS_MAX {
                     continue;
                 }
             }
-            self.happen(event)?;
+            self.handle_event(event)?;
         }
         Ok(())
     }
@@ -180,12 +180,12 @@ impl World {
     pub(crate) fn restart(&mut self, replica: u64) -> Result<(), String> {
         let now = self.now;
         let machine = &mut self.machines[replica as usize - 1];
-        if machine.host.is_some() || machine.is_out {
+        if machine.host.is_some() || machine.is_out_of_service {
             return Ok(());
         }
         let is_bad = machine.bad_until > now;
         if !is_bad {
-            machine.disk.repair();
+            machine.disk.heal();
         }
         machine.life += 1;
         machine.paused_until = 0;
@@ -195,14 +195,14 @@ impl World {
             life: machine.life,
             disk: &machine.disk,
             disk_id: machine.disk_id,
-            founds: machine.founds,
+            is_initial_member: machine.is_initial_member,
         };
         match Host::start(&self.setup, params, now) {
             Ok(mut host) => {
                 let life = machine.life;
                 let found = host.kept();
                 if machine.synced.is_missing_in(&found) && self.setup.planted.is_none() {
-                    return self.came_back_short(replica, found);
+                    return self.on_lost_entries(replica, found);
                 }
                 machine.host = Some(host);
                 machine.newest_at_start = self.ledger.newest_revisions();
@@ -210,18 +210,18 @@ impl World {
                 self.drop_packets_to(replica);
                 self.at(now + 1, Event::Tick { replica, life });
                 self.at(
-                    now + CHECK_LEASES_EVERY,
+                    now + LEASE_CHECK_INTERVAL,
                     Event::CheckLeases { replica, life },
                 );
                 self.with_host(replica, Host::resume)
             }
             Err(_) if is_bad => {
-                cut_power(&machine.disk, &mut self.chance);
+                cut_power(&machine.disk, &mut self.rng);
                 self.at(now + 500, Event::Restart { replica });
                 Ok(())
             }
             Err(_) if self.flipped == Some(replica) => {
-                self.put_out(replica);
+                self.on_corruption(replica);
                 Ok(())
             }
             Err(reason) if reason.contains("was removed") && self.is_removed(replica) => {
@@ -249,7 +249,7 @@ impl World {
         let done = std::mem::take(&mut host.done);
         self.counts.terms = self.counts.terms.max(host.replica().term());
         let voted_for = done.voted_for;
-        let leads = host.leads().then(|| host.replica().term());
+        let leader_term = host.is_leader().then(|| host.replica().term());
         let contradicted_by = host.replica().contradicted_by();
         self.machines[at].host = Some(host);
         // A planted bug must be found by its effects, and not by this alarm.
@@ -258,11 +258,11 @@ impl World {
                 "replica {replica} reports that replica {leader} contradicts its log"
             ));
         }
-        if let Some(term) = leads {
-            self.ledger.leads(term, replica)?;
+        if let Some(term) = leader_term {
+            self.ledger.record_leader(term, replica)?;
         }
         for (keys, command) in done.proposed_expiries {
-            self.heard
+            self.keepalives
                 .expiry_proposed(self.now, &keys, command, &self.ledger);
         }
         for decided in done.moves {
@@ -270,11 +270,11 @@ impl World {
         }
         self.ledger.now = self.now;
         for round in done.rounds {
-            let applied = self.ledger.applied(round, &self.heard);
+            let applied = self.ledger.applied(round, &self.keepalives);
             applied.map_err(|reason| format!("replica {replica}: {reason}"))?;
         }
         for (_, packet) in &done.out.sends {
-            if let Packet::Answer(Answer {
+            if let Packet::Response(Response {
                 reply: Reply::Decided { index, result },
                 ..
             }) = packet
@@ -284,12 +284,12 @@ impl World {
         }
         let delay = self.slow_sync(at);
         self.dispatch(Node::Replica(replica), done.out, delay);
-        for (stream, said) in done.flows {
+        for (stream, message) in done.flows {
             let host = self.machines[at].host.as_ref();
             if !host.is_some_and(|host| host.has_stream(stream)) {
                 self.streams[stream as usize].ended.get_or_insert(self.now);
             }
-            let flow = said.map_or(Flow::Ended, Flow::Answer);
+            let flow = message.map_or(StreamMessage::Ended, StreamMessage::Response);
             self.flow(stream, false, flow, delay);
         }
         let Err(error) = worked else {
@@ -302,23 +302,23 @@ impl World {
                 }
             }
             if took_term {
-                self.after_a_vote(replica, voted_for);
+                self.after_vote(replica, voted_for);
             }
             return Ok(());
         };
         let machine = &mut self.machines[at];
         let is_storage = matches!(error, FatalError::Storage(_));
-        if is_storage && machine.doomed {
+        if is_storage && machine.crashes_during_write {
             self.crash(replica);
             return Ok(());
         }
         if self.flipped == Some(replica) {
-            self.put_out(replica);
+            self.on_corruption(replica);
             return Ok(());
         }
         let is_removed = matches!(error, FatalError::Removed { .. });
         // A planted bug must be found by its effects, and not by this error.
-        let is_planted = self.setup.planted == Some(Planted::DisksUnchecked)
+        let is_planted = self.setup.planted == Some(PlantedBug::DisksUnchecked)
             && matches!(error, FatalError::LostEntries { .. });
         if (is_removed || is_planted) && self.is_removed(replica) {
             self.counts.members_gone += 1;
@@ -337,7 +337,7 @@ impl World {
         if !has_synced || machine.slow_until <= self.now {
             return 0;
         }
-        let delay = self.chance.between(5, 250);
+        let delay = self.rng.between(5, 250);
         self.pause(at as u64 + 1, delay);
         delay
     }
@@ -350,17 +350,17 @@ impl World {
         self.at(until, Event::Resume { replica });
         if length > 3_000 {
             for stream in self.streams_of(replica) {
-                self.ping_later(stream);
+                self.schedule_ping(stream);
             }
         }
     }
 
     /// A replica that lost synced entries. After a flipped bit this is allowed and counted:
     /// docs/internals/guarantees.md names this limit under "What is not guaranteed".
-    fn came_back_short(&mut self, replica: u64, found: Kept) -> Result<(), String> {
+    fn on_lost_entries(&mut self, replica: u64, found: DurableState) -> Result<(), String> {
         if self.flipped == Some(replica) {
-            self.counts.shortened += 1;
-            self.put_out(replica);
+            self.counts.truncated_logs += 1;
+            self.on_corruption(replica);
             return Ok(());
         }
         let had = self.machines[replica as usize - 1].synced;
@@ -370,8 +370,8 @@ impl World {
     }
 
     /// A replica found its data damaged. It stays stopped until an operator acts.
-    fn put_out(&mut self, replica: u64) {
-        self.counts.refusals += 1;
+    fn on_corruption(&mut self, replica: u64) {
+        self.counts.corruption_exits += 1;
         self.take_out_of_service(replica);
     }
 
@@ -379,7 +379,7 @@ impl World {
     pub(crate) fn take_out_of_service(&mut self, replica: u64) {
         let machine = &mut self.machines[replica as usize - 1];
         machine.host = None;
-        machine.is_out = true;
+        machine.is_out_of_service = true;
         machine.life += 1;
         machine.inbox.clear();
         self.end_streams_of(replica);
@@ -390,20 +390,23 @@ impl World {
         let wait = if self.healed {
             10
         } else {
-            self.chance.between(20, 4_000)
+            self.rng.between(20, 4_000)
         };
         self.crash_for(replica, wait);
     }
 
     /// Tells other replicas that a process has ended, as its machine does when they connect. Some
     /// are not told, and some are told late, when a new process may already run.
-    fn tell_of_the_end(&mut self, replica: u64) {
+    fn notify_peers_of_exit(&mut self, replica: u64) {
         for other in (1..=self.replicas()).filter(|id| *id != replica) {
             let (here, there) = (Node::Replica(other), Node::Replica(replica));
-            let is_cut = self.network.cut_until(self.now, there, here).is_some();
-            if !is_cut && self.chance.per_mille(800) {
-                let late = self.chance.per_mille(100);
-                let wait = self.chance.between(1, if late { 200 } else { 20 });
+            let is_partitioned = self
+                .network
+                .partitioned_until(self.now, there, here)
+                .is_some();
+            if !is_partitioned && self.rng.per_mille(800) {
+                let late = self.rng.per_mille(100);
+                let wait = self.rng.between(1, if late { 200 } else { 20 });
                 let (from, to) = (other, replica);
                 self.at(self.now + wait, Event::Gone { from, to });
             }
@@ -413,26 +416,26 @@ impl World {
     /// Kills a process, and restarts it after `wait` milliseconds.
     pub(crate) fn crash_for(&mut self, replica: u64, wait: u64) {
         let machine = &mut self.machines[replica as usize - 1];
-        cut_power(&machine.disk, &mut self.chance);
-        if machine.doomed {
-            machine.doomed = false;
-            machine.disk.repair();
+        cut_power(&machine.disk, &mut self.rng);
+        if machine.crashes_during_write {
+            machine.crashes_during_write = false;
+            machine.disk.heal();
         }
         machine.host = None;
         machine.life += 1;
         machine.inbox.clear();
         machine.paused_until = 0;
         self.counts.crashes += 1;
-        self.flip_a_bit(replica);
+        self.corrupt_disk(replica);
         self.end_streams_of(replica);
-        self.tell_of_the_end(replica);
+        self.notify_peers_of_exit(replica);
         self.at(self.now + wait, Event::Restart { replica });
     }
 }
 
 /// Simulates a power failure. The disk keeps all, some or none of the writes that were not synced,
 /// in any order.
-fn cut_power(disk: &Disk, chance: &mut Chance) {
-    let kept = [0, 1_000, 200, 900][chance.index(4)];
-    disk.crash(|| chance.per_mille(kept));
+fn cut_power(disk: &Disk, rng: &mut SimRng) {
+    let kept = [0, 1_000, 200, 900][rng.index(4)];
+    disk.crash(|| rng.per_mille(kept));
 }

@@ -18,7 +18,6 @@
 
 mod blocked_disks;
 mod callers;
-mod chance;
 mod connections;
 mod counts;
 mod decisions;
@@ -42,6 +41,7 @@ mod planted_bugs;
 mod policies;
 mod registry_rules;
 mod requests;
+mod rng;
 mod rolling;
 mod rollouts;
 mod run;
@@ -60,12 +60,12 @@ use rayon::prelude::*;
 use trimtab_tests::{checker, history};
 
 use crate::counts::Counts;
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 
 /// The number of seeds if `TRIMTAB_SIM_SEEDS` is not set. They take seconds, not minutes.
 const SEEDS_DEFAULT: u64 = 50;
 /// The number of seeds that run before their failures are printed.
-const SEEDS_TOGETHER: usize = 50;
+const SEED_BATCH_SIZE: usize = 50;
 /// The start of the error of a seed that panicked.
 const PANICKED: &str = "panicked";
 
@@ -76,19 +76,19 @@ fn setting(name: &str) -> Option<u64> {
 }
 
 /// Runs one seed, with the failures that the planted bug needs.
-fn live(seed: u64, planted: Option<Planted>) -> Result<Counts, String> {
-    live_seeking(seed, planted, planted)
+fn run_seed(seed: u64, planted: Option<PlantedBug>) -> Result<Counts, String> {
+    run_seed_targeting(seed, planted, planted)
 }
 
-/// Runs one seed, with the failures that `sought` needs. A panic in the production code counts as a
+/// Runs one seed, with the failures that `target_bug` needs. A panic in the production code counts as a
 /// failed check.
-fn live_seeking(
+fn run_seed_targeting(
     seed: u64,
-    sought: Option<Planted>,
-    planted: Option<Planted>,
+    target_bug: Option<PlantedBug>,
+    planted: Option<PlantedBug>,
 ) -> Result<Counts, String> {
-    let lived = catch_unwind(AssertUnwindSafe(|| run::run(seed, sought, planted)));
-    lived.unwrap_or_else(|panic| {
+    let result = catch_unwind(AssertUnwindSafe(|| run::run(seed, target_bug, planted)));
+    result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
         Err(format!("{PANICKED}: {}", text.unwrap_or_default()))
@@ -105,10 +105,10 @@ fn promises_hold_whatever_fails() {
     let mut failed = 0;
     let seeds: Vec<u64> = (first..first + count).collect();
     // Print the failures of a long run early. libtest captures only the output of this thread.
-    for seeds in seeds.chunks(SEEDS_TOGETHER) {
-        let lived = seeds.par_iter().map(|seed| (seed, live(*seed, None)));
-        for (seed, lived) in lived.collect::<Vec<_>>() {
-            match lived {
+    for seeds in seeds.chunks(SEED_BATCH_SIZE) {
+        let result = seeds.par_iter().map(|seed| (seed, run_seed(*seed, None)));
+        for (seed, result) in result.collect::<Vec<_>>() {
+            match result {
                 Ok(counts) => total.add(&counts),
                 Err(reason) => {
                     failed += 1;
@@ -134,6 +134,6 @@ fn replay(seed: u64) -> String {
 #[test]
 fn one_seed_is_one_run() {
     for seed in [1, 2, 4] {
-        assert_eq!(live(seed, None), live(seed, None), "seed {seed}");
+        assert_eq!(run_seed(seed, None), run_seed(seed, None), "seed {seed}");
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::chance::Chance;
 use crate::packet::{Node, Packet};
+use crate::rng::SimRng;
 
 /// The longest delay of a normal packet, in milliseconds.
 const DELAY_MAX: u64 = 8;
@@ -16,15 +16,15 @@ pub(crate) struct Network {
     /// The number of lost packets per thousand. The next two fields have the same unit.
     pub(crate) lost: u64,
     pub(crate) late: u64,
-    pub(crate) doubled: u64,
+    pub(crate) duplicated: u64,
     /// Links on which no message arrives, by sender and receiver, and the end of each fault.
-    cuts: BTreeMap<(Node, Node), u64>,
+    partitions: BTreeMap<(Node, Node), u64>,
 }
 
 impl Network {
     /// Drops all packets from one node to another until this time.
-    pub(crate) fn cut(&mut self, from: Node, to: Node, until: u64) {
-        self.cuts.insert((from, to), until);
+    pub(crate) fn partition(&mut self, from: Node, to: Node, until: u64) {
+        self.partitions.insert((from, to), until);
     }
 
     /// Ends all faults.
@@ -33,42 +33,42 @@ impl Network {
     }
 
     /// The time until which packets from one node to another are dropped. `None` if they are not.
-    pub(crate) fn cut_until(&self, now: u64, from: Node, to: Node) -> Option<u64> {
-        if self.cuts.is_empty() {
+    pub(crate) fn partitioned_until(&self, now: u64, from: Node, to: Node) -> Option<u64> {
+        if self.partitions.is_empty() {
             return None;
         }
-        let until = self.cuts.get(&(from, to)).copied();
+        let until = self.partitions.get(&(from, to)).copied();
         until.filter(|until| *until > now)
     }
 
     /// The delays after which the copies of a packet arrive. `None`: no such copy arrives.
-    pub(crate) fn carry(
+    pub(crate) fn delivery_delays(
         &self,
         now: u64,
         from: Node,
         to: Node,
         packet: &Packet,
-        chance: &mut Chance,
+        rng: &mut SimRng,
     ) -> [Option<u64>; 2] {
-        if self.cut_until(now, from, to).is_some() || chance.per_mille(self.lost) {
+        if self.partitioned_until(now, from, to).is_some() || rng.per_mille(self.lost) {
             return [None; 2];
         }
         let mut delay = || {
-            let stuck = chance.per_mille(self.late);
-            chance.between(1, if stuck { LATE_MAX } else { DELAY_MAX })
+            let stuck = rng.per_mille(self.late);
+            rng.between(1, if stuck { LATE_MAX } else { DELAY_MAX })
         };
         let first = delay();
         // Real connections deliver no packet twice. Raft tolerates duplicates all the same, except
         // of proposals.
-        let may_double = matches!(
+        let may_duplicate = matches!(
             packet,
             Packet::Raft {
                 is_proposal: false,
                 ..
             }
         );
-        let second = may_double.then(&mut delay);
-        let is_doubled = may_double && chance.per_mille(self.doubled);
-        [Some(first), second.filter(|_| is_doubled)]
+        let second = may_duplicate.then(&mut delay);
+        let is_duplicated = may_duplicate && rng.per_mille(self.duplicated);
+        [Some(first), second.filter(|_| is_duplicated)]
     }
 }

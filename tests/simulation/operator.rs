@@ -9,7 +9,7 @@ use trimtab_server::raft::membership::{Member, Members};
 use crate::faults::{LOST_DISKS, MEMBERS};
 use crate::host::Host;
 use crate::machines::ReplicaMachine;
-use crate::packet::{Answer, Call, Node, Packet, Reply, Request};
+use crate::packet::{Call, Node, Packet, Reply, Request, Response};
 use crate::world::{Event, World};
 
 /// The number of spare machines, which have no replica at first.
@@ -50,7 +50,7 @@ impl World {
 
     /// Adds spare machines in runs whose members change. All instances and scripts know the
     /// addresses of these machines.
-    pub(crate) fn begin_operating(&mut self) {
+    pub(crate) fn start_operator(&mut self) {
         if !self.has_kind(MEMBERS) {
             return;
         }
@@ -70,21 +70,21 @@ impl World {
 
     /// Adds a machine on which nothing runs yet.
     fn add_spare(&mut self, id: u64) {
-        let mut machine = ReplicaMachine::new(id, &mut self.chance);
-        machine.is_out = true;
+        let mut machine = ReplicaMachine::new(id, &mut self.rng);
+        machine.is_out_of_service = true;
         self.machines.push(machine);
     }
 
     /// The operator checks the cluster. It starts a change, or repeats one without an answer.
     pub(crate) fn operate(&mut self) {
-        let next = self.now + self.chance.between(100, 700);
+        let next = self.now + self.rng.between(100, 700);
         self.at(next, Event::Operator);
         let members = self.ledger.members();
         let Some(job) = &self.operator.job else {
             return self.choose(&members);
         };
         if job.deadline <= self.now {
-            self.ask();
+            self.send_request();
         }
     }
 
@@ -103,27 +103,27 @@ impl World {
         if members.is_joint() || members.membership.is_empty() {
             return;
         }
-        self.send_away(members);
+        self.stop_stale_joiners(members);
         let mut ids = members.membership.iter().map(|(id, _)| id);
         if let Some(broken) = ids.find(|id| self.is_gone(members, *id)) {
             let force = false;
-            return self.want(Change::Remove { id: broken, force });
+            return self.start_change(Change::Remove { id: broken, force });
         }
         if self.healed {
             return;
         }
-        match self.chance.between(0, 9) {
+        match self.rng.between(0, 9) {
             0..=1 => self.add(members),
             2..=4 => self.promote(members),
             5 => self.remove(members),
             6 => self.transfer(members),
-            7 => self.lose_a_disk(members),
+            7 => self.lose_disk(members),
             _ => {}
         }
     }
 
     /// Stops replicas that wait to join and will not become members.
-    fn send_away(&mut self, members: &Members) {
+    fn stop_stale_joiners(&mut self, members: &Members) {
         let waits = |id: &u64| {
             let machine = &self.machines[*id as usize - 1];
             let host = machine.host.as_ref();
@@ -144,12 +144,12 @@ impl World {
         if idle.is_empty() {
             return;
         }
-        let id = idle[self.chance.index(idle.len())];
-        let disk_id = self.give_an_empty_disk(id);
+        let id = idle[self.rng.index(idle.len())];
+        let disk_id = self.replace_disk(id);
         self.at(self.now + 1, Event::Restart { replica: id });
         let address = format!("127.0.0.{id}:1");
         let member = Member { address, disk_id };
-        self.want(Change::Add { id, member });
+        self.start_change(Change::Add { id, member });
     }
 
     fn promote(&mut self, members: &Members) {
@@ -158,32 +158,32 @@ impl World {
         if learners.is_empty() {
             return;
         }
-        let id = learners[self.chance.index(learners.len())];
-        let replaces = voters.len() >= VOTERS_MAX || self.chance.per_mille(500);
-        let replaced = voters[self.chance.index(voters.len())];
+        let id = learners[self.rng.index(learners.len())];
+        let replaces = voters.len() >= VOTERS_MAX || self.rng.per_mille(500);
+        let replaced = voters[self.rng.index(voters.len())];
         let replacing = replaces.then_some(replaced);
         let mut then = voters.clone();
         then.retain(|voter| Some(*voter) != replacing);
         then.push(id);
-        if self.bears(members, &then, None) {
-            self.want(Change::Promote { id, replacing });
+        if self.has_quorum_without(members, &then, None) {
+            self.start_change(Change::Promote { id, replacing });
         }
     }
 
     fn remove(&mut self, members: &Members) {
         let all: Vec<u64> = members.membership.iter().map(|(id, _)| id).collect();
-        let id = all[self.chance.index(all.len())];
+        let id = all[self.rng.index(all.len())];
         let mut then = members.roles.voters.clone();
         then.retain(|voter| *voter != id);
-        if self.bears(members, &then, None) {
+        if self.has_quorum_without(members, &then, None) {
             let force = false;
-            self.want(Change::Remove { id, force });
+            self.start_change(Change::Remove { id, force });
         }
     }
 
     fn transfer(&mut self, members: &Members) {
         let voters = &members.roles.voters;
-        let to = voters[self.chance.index(voters.len())];
+        let to = voters[self.rng.index(voters.len())];
         self.counts.transfers += 1;
         self.operator.requests += 1;
         self.call(Request::Transfer(to));
@@ -191,9 +191,9 @@ impl World {
 
     /// A machine loses its disk, and restarts with an empty one. Its replica behaves as if it had
     /// not asked the others whether they know it.
-    fn lose_a_disk(&mut self, members: &Members) {
+    fn lose_disk(&mut self, members: &Members) {
         let all: Vec<u64> = members.membership.iter().map(|(id, _)| id).collect();
-        let id = all[self.chance.index(all.len())];
+        let id = all[self.rng.index(all.len())];
         let is_flipped = self.flipped.is_some_and(|flipped| flipped != id);
         if !self.has_kind(LOST_DISKS) || is_flipped || !self.may_lose(id) {
             return;
@@ -201,13 +201,13 @@ impl World {
         if !self.is_off(id) {
             self.crash(id);
         }
-        self.give_an_empty_disk(id);
+        self.replace_disk(id);
         self.counts.disks_lost += 1;
-        let wait = self.chance.between(1, 500);
+        let wait = self.rng.between(1, 500);
         self.at(self.now + wait, Event::Restart { replica: id });
     }
 
-    fn give_an_empty_disk(&mut self, id: u64) -> u64 {
+    fn replace_disk(&mut self, id: u64) -> u64 {
         self.operator.disks += 1;
         let disk_id = DISK_ID_FIRST + self.operator.disks;
         self.machines[id as usize - 1].change_disk(disk_id);
@@ -222,7 +222,7 @@ impl World {
     /// Whether a member will not return, because it has stopped for good or has another disk.
     fn is_gone(&self, members: &Members, id: u64) -> bool {
         let machine = &self.machines[id as usize - 1];
-        machine.is_out || !members.membership.has(id, machine.disk_id)
+        machine.is_out_of_service || !members.membership.has(id, machine.disk_id)
     }
 
     /// Whether the replica with its current disk is not a member: not yet, or not any more.
@@ -233,7 +233,7 @@ impl World {
 
     /// Whether these voters have a quorum without `lost`, without members that are gone, and
     /// without the replica whose disk may be damaged.
-    fn bears(&self, members: &Members, voters: &[u64], lost: Option<u64>) -> bool {
+    fn has_quorum_without(&self, members: &Members, voters: &[u64], lost: Option<u64>) -> bool {
         let is_lost = |id: &&u64| {
             let is_uncertain = [lost, self.flipped].contains(&Some(**id));
             is_uncertain || members.membership.get(**id).is_some() && self.is_gone(members, **id)
@@ -247,10 +247,10 @@ impl World {
         let members = self.ledger.members();
         self.operator.job.is_none()
             && !members.is_joint()
-            && self.bears(&members, &members.roles.voters, Some(id))
+            && self.has_quorum_without(&members, &members.roles.voters, Some(id))
     }
 
-    fn want(&mut self, change: Change) {
+    fn start_change(&mut self, change: Change) {
         self.operator.job = Some(Job {
             change,
             call: 0,
@@ -258,10 +258,10 @@ impl World {
             attempts: 0,
             has_unknown_outcome: false,
         });
-        self.ask();
+        self.send_request();
     }
 
-    fn ask(&mut self) {
+    fn send_request(&mut self) {
         let until = self.now + TIMEOUT;
         self.operator.requests += 1;
         let Some(job) = &mut self.operator.job else {
@@ -278,26 +278,26 @@ impl World {
 
     fn call(&mut self, request: Request) {
         let id = self.operator.requests;
-        let to = Node::Replica(self.chance.between(1, self.replicas()));
+        let to = Node::Replica(self.rng.between(1, self.replicas()));
         let path = vec![Node::Operator];
         let call = Packet::Call(Call { id, path, request });
-        self.carry_to(Node::Operator, to, call);
+        self.send_now(Node::Operator, to, call);
     }
 
     /// Handles an answer to the operator.
-    pub(crate) fn operator_told(&mut self, answer: Answer) -> Result<(), String> {
+    pub(crate) fn on_operator_response(&mut self, response: Response) -> Result<(), String> {
         let members = self.ledger.members();
         let now = self.now;
         let Some(job) = &mut self.operator.job else {
             return Ok(());
         };
-        if job.call != answer.id {
+        if job.call != response.id {
             return Ok(());
         }
-        match answer.reply {
+        match response.reply {
             Reply::Changed(index) => {
                 let is_there = index.is_none_or(|index| self.ledger.changed_members(index));
-                if !is_there || !is_taken(&job.change, &members) {
+                if !is_there || !is_applied(&job.change, &members) {
                     let change = &job.change;
                     return Err(format!("{change:?} was said to be made, at {index:?}"));
                 }
@@ -305,8 +305,8 @@ impl World {
                 self.operator.job = None;
                 self.count(&change);
             }
-            Reply::Refused
-                if !is_taken(&job.change, &members)
+            Reply::Rejected
+                if !is_applied(&job.change, &members)
                     && (!job.has_unknown_outcome || job.attempts > ATTEMPTS_MAX) =>
             {
                 self.operator.job = None;
@@ -335,7 +335,11 @@ impl World {
                 ));
             }
         }
-        for machine in self.machines.iter().filter(|machine| !machine.is_out) {
+        for machine in self
+            .machines
+            .iter()
+            .filter(|machine| !machine.is_out_of_service)
+        {
             // A replica that waits to join serves nothing, and may continue to wait. So may a
             // removed replica that knows no running replica.
             let is_there = |id: &u64| self.machines[*id as usize - 1].host.is_some();
@@ -374,7 +378,7 @@ impl World {
 }
 
 /// Whether a change was applied. A vote may still be in transfer.
-fn is_taken(change: &Change, members: &Arc<Members>) -> bool {
+fn is_applied(change: &Change, members: &Arc<Members>) -> bool {
     let known = &members.membership;
     match change {
         Change::Add { id, member } => known.has(*id, member.disk_id),

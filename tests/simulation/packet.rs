@@ -36,17 +36,17 @@ pub(crate) enum Packet {
         is_proposal: bool,
     },
     Call(Call),
-    Answer(Answer),
+    Response(Response),
 }
 
 /// A message on a watch stream. These messages arrive in order.
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "few are on their way at a time")]
-pub(crate) enum Flow {
+pub(crate) enum StreamMessage {
     /// To the replica: a caller opens the stream.
     Opened,
     Request(WatchRequest),
-    Answer(WatchResponse),
+    Response(WatchResponse),
     /// The other end is gone, or refuses the stream.
     Ended,
 }
@@ -100,7 +100,7 @@ pub(crate) enum Request {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) id: u64,
     pub(crate) path: Vec<Node>,
     pub(crate) reply: Reply,
@@ -130,7 +130,7 @@ pub(crate) enum Reply {
     /// The members were changed at this index. `None`: they were already as requested.
     Changed(Option<u64>),
     /// The leader refused the change of the members. Nothing was done.
-    Refused,
+    Rejected,
     /// What the replica knows about the removal of the sender, if there was one.
     Removed(Option<RemovalNotice>),
     /// Whether this replica is a voter.
@@ -191,10 +191,10 @@ impl Outbox {
         self.sends.push((Node::Replica(to), Packet::Call(call)));
     }
 
-    pub(crate) fn answer(&mut self, id: u64, mut path: Vec<Node>, reply: Reply) {
+    pub(crate) fn respond(&mut self, id: u64, mut path: Vec<Node>, reply: Reply) {
         if let Some(to) = path.pop() {
             self.sends
-                .push((to, Packet::Answer(Answer { id, path, reply })));
+                .push((to, Packet::Response(Response { id, path, reply })));
         }
     }
 }

@@ -8,11 +8,11 @@ use trimtab_proto::v1::{View, WatchResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_tests::simulated_caller::Picked;
 
-use crate::expected::{Carrying, Expected, Member, expect};
+use crate::expected::{Expected, Member, ServingGroup, expect};
 use crate::lost_registry;
-use crate::planted::Planted;
-use crate::requests::{Call, Tie};
-use crate::vanished_instances::{Missed, still_held};
+use crate::planted::PlantedBug;
+use crate::requests::{Call, Stickiness};
+use crate::vanished_instances::{RetainedInstances, prune_retained};
 use crate::world::{SERVICES, World};
 
 /// The record of one caller's picks for one service.
@@ -22,7 +22,7 @@ pub(crate) struct Picks {
     /// reported as complete.
     pub(crate) floor: u64,
     /// The instances that the caller keeps although a view dropped them.
-    pub(crate) held: Missed,
+    pub(crate) held: RetainedInstances,
     /// The share that the caller gives each group. [`World::check_shares`] checks it.
     pub(crate) weights: BTreeMap<String, u32>,
     /// The ids of the instances that the caller has ejected.
@@ -46,18 +46,18 @@ impl Picks {
     /// Sets what is expected after the view or a connection changed. The run of calls continues
     /// only if the shares stay the same.
     fn expects(&mut self, expected: Expected) {
-        let goes_on = self
+        let continues = self
             .run
             .as_ref()
             .is_some_and(|run| expected.has_shares(run));
-        if !goes_on {
+        if !continues {
             self.run = None;
         }
         self.expected = Some(expected);
     }
 
     /// Whether an instance is available, by the view and the route's policy.
-    pub(crate) fn has_anyone(&self) -> bool {
+    pub(crate) fn has_available_instance(&self) -> bool {
         let groups = self.expected.as_ref().map(|expected| &expected.groups);
         groups.is_some_and(|groups| groups.values().any(|group| group.has_connection))
     }
@@ -115,9 +115,9 @@ impl Expected {
 impl Expected {
     /// Checks a retry. It must go to an instance that the call has not tried, and first to one of
     /// the same group. If there is no such instance, it may go to any.
-    fn check_repeat(&self, call: &Call, (group, instance): (&str, &str)) -> Result<(), String> {
+    fn check_retry(&self, call: &Call, (group, instance): (&str, &str)) -> Result<(), String> {
         let is_new = |member: &Member| !call.tried.contains(&member.id);
-        let has_new = |group: &Carrying| group.instances.iter().any(is_new);
+        let has_new = |group: &ServingGroup| group.instances.iter().any(is_new);
         let is_again = call.tried.iter().any(|tried| tried == instance);
         if is_again && self.groups.values().any(has_new) {
             return Err(format!("{instance} is tried again before {self:?}"));
@@ -126,7 +126,7 @@ impl Expected {
             .groups
             .get(&call.failed_in)
             .filter(|group| has_new(group));
-        let leaves = call.failed_in != group && call.tie == Tie::Nothing;
+        let leaves = call.failed_in != group && call.stickiness == Stickiness::Nothing;
         if call.attempts == 1 && leaves && home.is_some() {
             return Err(format!(
                 "a call that failed in {} went to {group} before {home:?}",
@@ -149,7 +149,7 @@ impl World {
         let weights = weights.map(|(name, weight)| (name.to_string(), *weight));
         caller.picks[service].weights = weights.collect();
         let mut held = std::mem::take(&mut caller.picks[service].held);
-        still_held(&mut held, view, caller, service, self.now);
+        prune_retained(&mut held, view, caller, service, self.now);
         let expected = expect(used, view, &held, caller, service);
         caller.picks[service].held = held;
         caller.picks[service].expects(expected);
@@ -208,11 +208,11 @@ impl World {
             return wrong(format!("picked by {}, not {used}", picked.revision()));
         }
         let (group, instance) = (picked.group(), picked.instance());
-        let carrying = expected
+        let serving_group = expected
             .groups
             .get(group)
-            .filter(|carrying| carrying.has(instance));
-        if carrying.is_none() {
+            .filter(|serving_group| serving_group.has(instance));
+        if serving_group.is_none() {
             return wrong(format!(
                 "picked {instance} of {group}, not one of {expected:?}"
             ));
@@ -223,49 +223,49 @@ impl World {
             return Ok(());
         }
         if !is_first {
-            return expected
-                .check_repeat(call, (group, instance))
-                .or_else(wrong);
+            return expected.check_retry(call, (group, instance)).or_else(wrong);
         }
-        match call.tie {
-            Tie::Nothing => picks.count(group).or_else(wrong),
+        match call.stickiness {
+            Stickiness::Nothing => picks.count(group).or_else(wrong),
             // A sticky call takes no turn in the order of groups.
-            Tie::Key(_) | Tie::Bucket(_) => Ok(()),
+            Stickiness::Key(_) | Stickiness::Bucket(_) => Ok(()),
         }
     }
 
     /// Checks a message of a replica. Its content must have been true, and not older than what the
     /// replica must know.
-    pub(crate) fn check_said(
+    pub(crate) fn check_response(
         &mut self,
         number: usize,
         stream: u64,
-        said: &WatchResponse,
+        response: &WatchResponse,
     ) -> Result<(), String> {
         let parsed = |name: &str| ServiceName::parse(name).map_err(|error| error.to_string());
-        match &said.kind {
+        match &response.kind {
             Some(Said::View(update)) => {
                 self.counts.views += 1;
                 let service = parsed(&update.service)?;
-                self.ledger.shown(&service, update.revision, &update.view)?;
-                self.check_not_old(number, stream, &service, update.revision)?;
+                self.ledger
+                    .check_view(&service, update.revision, &update.view)?;
+                self.check_not_stale(number, stream, &service, update.revision)?;
             }
             Some(Said::Delta(delta)) => {
                 self.counts.deltas += 1;
                 let service = parsed(&delta.service)?;
-                self.ledger.led_to(&service, delta.revision, delta.digest)?;
-                self.check_not_old(number, stream, &service, delta.revision)?;
+                self.ledger
+                    .check_delta(&service, delta.revision, delta.digest)?;
+                self.check_not_stale(number, stream, &service, delta.revision)?;
             }
             Some(Said::Absent(absent)) => {
                 let service = parsed(&absent.service)?;
-                self.ledger.was_absent(&service, absent.revision)?;
+                self.ledger.check_absent(&service, absent.revision)?;
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn check_not_old(
+    fn check_not_stale(
         &self,
         number: usize,
         stream: u64,
@@ -275,7 +275,7 @@ impl World {
         let at = &self.streams[stream as usize];
         let machine = &self.machines[at.replica as usize - 1];
         let floor = machine.newest_at_start.get(service).copied().unwrap_or(0);
-        if machine.life == at.replica_life && revision < floor {
+        if machine.life == at.replica_generation && revision < floor {
             return Err(format!(
                 "caller {number} was shown {revision} of {service} by replica {}, which began \
                  when {floor} was known",
@@ -288,24 +288,24 @@ impl World {
     /// Whether a planted bug alters views. Checksums would show that too, but another check must
     /// find the bug.
     pub(crate) fn tampers_with_views(&self) -> bool {
-        self.setup.planted == Some(Planted::DarkGroupsUnused)
+        self.setup.planted == Some(PlantedBug::DarkGroupsUnused)
     }
 
     /// Planted bugs: alters a message before the caller reads it.
-    pub(crate) fn tamper(&mut self, number: usize, said: &mut WatchResponse) {
+    pub(crate) fn tamper(&mut self, number: usize, response: &mut WatchResponse) {
         let planted = self.setup.planted;
-        if planted == Some(Planted::KeepsOldRoute) {
-            return self.keep_old_route(number, said);
+        if planted == Some(PlantedBug::KeepsOldRoute) {
+            return self.keep_old_route(number, response);
         }
-        if planted == Some(Planted::RegistriesTakenForOne)
-            && let Some(Said::Welcome(welcome)) = &mut said.kind
+        if planted == Some(PlantedBug::ClusterIdIgnored)
+            && let Some(Said::Welcome(welcome)) = &mut response.kind
         {
             welcome.cluster_id = lost_registry::CLUSTER;
         }
         if !self.tampers_with_views() {
             return;
         }
-        let Some(Said::View(update)) = &mut said.kind else {
+        let Some(Said::View(update)) = &mut response.kind else {
             return;
         };
         let Ok(mut view) = View::decode(update.view.clone()) else {
@@ -320,8 +320,8 @@ impl World {
     }
 
     /// Puts the old route into the new view.
-    fn keep_old_route(&mut self, number: usize, said: &mut WatchResponse) {
-        let Some(Said::View(update)) = &mut said.kind else {
+    fn keep_old_route(&mut self, number: usize, response: &mut WatchResponse) {
+        let Some(Said::View(update)) = &mut response.kind else {
             return;
         };
         let service = ServiceName::parse(&update.service).expect("a name");

@@ -2,7 +2,7 @@
 
 /// A bug that a registry could have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Planted {
+pub(crate) enum PlantedBug {
     /// Messages that promise durability are sent before the write. The write is made together with
     /// the next one.
     AcknowledgeBeforeSync,
@@ -26,19 +26,19 @@ pub(crate) enum Planted {
     /// A vote is not written to the disk.
     ForgottenVote,
     /// If one call registers several instances, only the first has a lease that can be renewed.
-    OneLeaseACall,
+    OneLeasePerBatch,
     /// All processes register with the same process id.
     SharedProcessId,
     /// No lease expires.
-    NobodyExpires,
+    LeasesNeverExpire,
     /// A replica serves watches before it has caught up.
     ServesBeforeCaughtUp,
     /// A replica that collects acks does not ask the other replicas.
     AcksOfOneReplica,
     /// A caller that changes replicas accepts any view, even an older one.
-    CallerGoesBack,
+    CallerAcceptsOlderView,
     /// A caller does not notice that its stream is gone.
-    CallerStaysDeaf,
+    CallerMissesDisconnect,
     /// A caller uses the instances of a new view, but keeps the old route.
     KeepsOldRoute,
     /// A caller applies a delta to any view that it has.
@@ -47,18 +47,18 @@ pub(crate) enum Planted {
     AckBeforeSwap,
     /// A caller does not notice that connections are gone, so calls to a
     /// group without any are lost.
-    LossOfConnectionUnnoticed,
+    ConnectionLossUnnoticed,
     /// A caller skips some turns in the order of groups.
     TurnsSkipped,
     /// Replicas do not check each other's data directories. So a replica that lost its data can
     /// vote a second time.
     DisksUnchecked,
     /// A caller continues to call the instances that it has ejected.
-    CallsTheEjected,
+    EjectionIgnored,
     /// The calls of a caller wait although a dark group has ready instances.
     DarkGroupsUnused,
     /// A caller compares revisions of a lost registry with those of the registry that replaced it.
-    RegistriesTakenForOne,
+    ClusterIdIgnored,
     /// Instances do not report the route that they received from a lost registry.
     RouteNotReported,
     /// The leader counts the calls of every fourth interval of a rollout twice.
@@ -70,10 +70,10 @@ pub(crate) enum Planted {
     BlockedDiskUnnoticed,
 }
 
-impl Planted {
+impl PlantedBug {
     /// Whether only runs after the loss of a registry can show the bug.
-    pub(crate) fn needs_a_loss(self) -> bool {
-        matches!(self, Self::RegistriesTakenForOne | Self::RouteNotReported)
+    pub(crate) fn needs_lost_registry(self) -> bool {
+        matches!(self, Self::ClusterIdIgnored | Self::RouteNotReported)
     }
 
     /// Whether only runs with rollouts can show the bug.
@@ -93,19 +93,19 @@ impl Planted {
                 "a living instance was removed"
             }
             Self::ForgottenVote | Self::DisksUnchecked => "both lead in term",
-            Self::OneLeaseACall => "that its lease is lost",
+            Self::OneLeasePerBatch => "that its lease is lost",
             Self::SharedProcessId => "a SUSPECT instance has the address of a newer one",
-            Self::NobodyExpires => "is gone and still registered",
+            Self::LeasesNeverExpire => "is gone and still registered",
             Self::ServesBeforeCaughtUp => "which began when",
             Self::AcksOfOneReplica => "all callers were said to use",
-            Self::CallerGoesBack => "went back from",
-            Self::CallerStaysDeaf => "did not converge",
+            Self::CallerAcceptsOlderView => "went back from",
+            Self::CallerMissesDisconnect => "did not converge",
             Self::KeepsOldRoute => "gives the groups of",
-            Self::DeltaOnWrongBase | Self::CallsTheEjected => "not one of",
+            Self::DeltaOnWrongBase | Self::EjectionIgnored => "not one of",
             Self::AckBeforeSwap => "its calls follow",
-            Self::LossOfConnectionUnnoticed | Self::DarkGroupsUnused => "no call got through",
+            Self::ConnectionLossUnnoticed | Self::DarkGroupsUnused => "no call got through",
             Self::TurnsSkipped => "its share is",
-            Self::RegistriesTakenForOne => "a revision of the lost registry",
+            Self::ClusterIdIgnored => "a revision of the lost registry",
             Self::RouteNotReported => "before the loss, and has",
             Self::IntervalCountsTwice => "calls were judged",
             Self::MoveWithoutTerm => "a move was applied in a later term",
@@ -115,35 +115,35 @@ impl Planted {
 
     /// All planted bugs, each with the number of seeds within which it must be found. This is
     /// several times the average.
-    pub(crate) const ALL: [(Planted, u64); 29] = [
-        (Planted::AcknowledgeBeforeSync, 300),
-        (Planted::LostTruncation, 300),
-        (Planted::PublishBeforeCommit, 20),
-        (Planted::ReadWithoutBarrier, 100),
-        (Planted::UnknownIsFailed, 500),
-        (Planted::NoGrace, 20),
-        (Planted::PausesCount, 200),
-        (Planted::UnfencedExpiry, 50),
-        (Planted::ForgottenVote, 500),
-        (Planted::OneLeaseACall, 20),
-        (Planted::SharedProcessId, 100),
-        (Planted::NobodyExpires, 300),
-        (Planted::ServesBeforeCaughtUp, 500),
-        (Planted::AcksOfOneReplica, 100),
-        (Planted::CallerGoesBack, 100),
-        (Planted::CallerStaysDeaf, 20),
-        (Planted::KeepsOldRoute, 20),
-        (Planted::DeltaOnWrongBase, 50),
-        (Planted::AckBeforeSwap, 20),
-        (Planted::LossOfConnectionUnnoticed, 100),
-        (Planted::TurnsSkipped, 20),
-        (Planted::DisksUnchecked, 2_000),
-        (Planted::CallsTheEjected, 100),
-        (Planted::DarkGroupsUnused, 50),
-        (Planted::RegistriesTakenForOne, 20),
-        (Planted::RouteNotReported, 20),
-        (Planted::IntervalCountsTwice, 50),
-        (Planted::MoveWithoutTerm, 150),
-        (Planted::BlockedDiskUnnoticed, 300),
+    pub(crate) const ALL: [(PlantedBug, u64); 29] = [
+        (PlantedBug::AcknowledgeBeforeSync, 300),
+        (PlantedBug::LostTruncation, 300),
+        (PlantedBug::PublishBeforeCommit, 20),
+        (PlantedBug::ReadWithoutBarrier, 100),
+        (PlantedBug::UnknownIsFailed, 500),
+        (PlantedBug::NoGrace, 20),
+        (PlantedBug::PausesCount, 200),
+        (PlantedBug::UnfencedExpiry, 50),
+        (PlantedBug::ForgottenVote, 500),
+        (PlantedBug::OneLeasePerBatch, 20),
+        (PlantedBug::SharedProcessId, 100),
+        (PlantedBug::LeasesNeverExpire, 300),
+        (PlantedBug::ServesBeforeCaughtUp, 500),
+        (PlantedBug::AcksOfOneReplica, 100),
+        (PlantedBug::CallerAcceptsOlderView, 100),
+        (PlantedBug::CallerMissesDisconnect, 20),
+        (PlantedBug::KeepsOldRoute, 20),
+        (PlantedBug::DeltaOnWrongBase, 50),
+        (PlantedBug::AckBeforeSwap, 20),
+        (PlantedBug::ConnectionLossUnnoticed, 100),
+        (PlantedBug::TurnsSkipped, 20),
+        (PlantedBug::DisksUnchecked, 2_000),
+        (PlantedBug::EjectionIgnored, 100),
+        (PlantedBug::DarkGroupsUnused, 50),
+        (PlantedBug::ClusterIdIgnored, 20),
+        (PlantedBug::RouteNotReported, 20),
+        (PlantedBug::IntervalCountsTwice, 50),
+        (PlantedBug::MoveWithoutTerm, 150),
+        (PlantedBug::BlockedDiskUnnoticed, 300),
     ];
 }

@@ -2,25 +2,25 @@
 
 use rayon::prelude::*;
 
-use crate::planted::Planted;
-use crate::{PANICKED, live, live_seeking, setting};
+use crate::planted::PlantedBug;
+use crate::{PANICKED, run_seed, run_seed_targeting, setting};
 
 /// The tests for planted bugs that need more seeds than this run only each night.
-const SEEDS_OF_A_TEST: u64 = 500;
+const SEEDS_PER_TEST_MAX: u64 = 500;
 
 #[test]
 fn planted_bugs_are_found() {
-    find_all(|within| within <= SEEDS_OF_A_TEST);
+    find_all(|within| within <= SEEDS_PER_TEST_MAX);
 }
 
 #[test]
 #[ignore = "minutes: the planted bugs that take the most seeds"]
 fn rare_planted_bugs_are_found() {
-    find_all(|within| within > SEEDS_OF_A_TEST);
+    find_all(|within| within > SEEDS_PER_TEST_MAX);
 }
 
 fn find_all(is_meant: impl Fn(u64) -> bool + Sync) {
-    let planted = Planted::ALL.into_par_iter();
+    let planted = PlantedBug::ALL.into_par_iter();
     let planted = planted.filter(|(_, within)| is_meant(*within));
     let results = planted.map(|(planted, within)| (planted, find(planted, within)));
     let mut missed = Vec::new();
@@ -35,13 +35,13 @@ fn find_all(is_meant: impl Fn(u64) -> bool + Sync) {
 
 /// Describes the first seed in which the right check finds a planted bug. That seed must pass
 /// without the bug. A bug can break other promises too, so other errors do not end the search.
-fn find(planted: Planted, within: u64) -> Result<String, String> {
+fn find(planted: PlantedBug, within: u64) -> Result<String, String> {
     let mut others = Vec::new();
     for seed in 0..within {
-        match live(seed, Some(planted)) {
+        match run_seed(seed, Some(planted)) {
             Ok(_) => {}
             Err(reason) if is_found(planted, &reason) => {
-                return match live_seeking(seed, Some(planted), None) {
+                return match run_seed_targeting(seed, Some(planted), None) {
                     Ok(_) => Ok(format!("seed {seed} of {within}: {reason}")),
                     Err(reason) => Err(format!("seed {seed} fails without the bug: {reason}")),
                 };
@@ -57,7 +57,7 @@ fn find(planted: Planted, within: u64) -> Result<String, String> {
     ))
 }
 
-fn is_found(planted: Planted, reason: &str) -> bool {
+fn is_found(planted: PlantedBug, reason: &str) -> bool {
     !reason.starts_with(PANICKED) && reason.contains(planted.check())
 }
 
@@ -66,7 +66,7 @@ fn is_found(planted: Planted, reason: &str) -> bool {
 fn how_often_planted_bugs_are_found() {
     let count = setting("TRIMTAB_SIM_SEEDS").unwrap_or(100);
     let only = std::env::var("TRIMTAB_SIM_PLANTED").ok();
-    for (planted, _) in Planted::ALL {
+    for (planted, _) in PlantedBug::ALL {
         if only
             .as_ref()
             .is_some_and(|only| *only != format!("{planted:?}"))
@@ -74,7 +74,7 @@ fn how_often_planted_bugs_are_found() {
             continue;
         }
         let seeds = (0..count).into_par_iter();
-        let found = seeds.filter_map(|seed| live(seed, Some(planted)).err());
+        let found = seeds.filter_map(|seed| run_seed(seed, Some(planted)).err());
         let found: Vec<String> = found.filter(|reason| is_found(planted, reason)).collect();
         let first = found.first().map_or("", String::as_str);
         println!("{planted:?}: {} of {count} seeds: {first}", found.len());

@@ -8,26 +8,26 @@ use trimtab_registry::policy::{
 };
 use trimtab_registry::route::{WHOLE, Weights};
 
-use crate::chance::Chance;
 use crate::packet::RouteRead;
+use crate::rng::SimRng;
 
 /// Random weights for one, two or three of the groups in `read`.
-pub(crate) fn weights(read: &RouteRead, chance: &mut Chance) -> Weights {
+pub(crate) fn weights(read: &RouteRead, rng: &mut SimRng) -> Weights {
     let usable = |(_, state): &&(GroupName, GroupState)| *state != GroupState::Retiring;
     let groups: Vec<&GroupName> = (read.groups.iter().filter(usable))
         .map(|(name, _)| name)
         .collect();
-    let first = groups[chance.index(groups.len())].clone();
-    let second = groups[chance.index(groups.len())].clone();
+    let first = groups[rng.index(groups.len())].clone();
+    let second = groups[rng.index(groups.len())].clone();
     if first == second {
-        return Weights::whole(first);
+        return Weights::single(first);
     }
-    let share = chance.between(1, u64::from(WHOLE) - 2) as u32;
-    let third = groups[chance.index(groups.len())].clone();
+    let share = rng.between(1, u64::from(WHOLE) - 2) as u32;
+    let third = groups[rng.index(groups.len())].clone();
     if third == first || third == second {
         return Weights::new([(first, share), (second, WHOLE - share)]).expect("the whole");
     }
-    let rest = chance.between(1, u64::from(WHOLE - share) - 1) as u32;
+    let rest = rng.between(1, u64::from(WHOLE - share) - 1) as u32;
     let all = [
         (first, share),
         (second, rest),
@@ -37,7 +37,7 @@ pub(crate) fn weights(read: &RouteRead, chance: &mut Chance) -> Weights {
 }
 
 /// A random policy. Its times are short, so that much happens in a run.
-pub(crate) fn policy(chance: &mut Chance) -> RoutePolicy {
+pub(crate) fn policy(rng: &mut SimRng) -> RoutePolicy {
     let balancings = [
         Balancing::LeastLoaded,
         Balancing::RoundRobin,
@@ -49,27 +49,27 @@ pub(crate) fn policy(chance: &mut Chance) -> RoutePolicy {
         FallbackPolicy::Dark,
         FallbackPolicy::Dark,
     ];
-    let subset = if chance.per_mille(350) {
-        chance.between(1, 4) as u32
+    let subset = if rng.per_mille(350) {
+        rng.between(1, 4) as u32
     } else {
         0
     };
     RoutePolicy {
-        fallback: fallbacks[chance.index(fallbacks.len())],
-        balancing: balancings[chance.index(balancings.len())],
-        prefer_zone: chance.per_mille(500),
+        fallback: fallbacks[rng.index(fallbacks.len())],
+        balancing: balancings[rng.index(balancings.len())],
+        prefer_zone: rng.per_mille(500),
         subset_size: Count::new("subset", subset).expect("in range"),
         slow_start: Span::default(),
-        outliers: outliers(chance),
+        outliers: outliers(rng),
     }
 }
 
-fn outliers(chance: &mut Chance) -> OutlierPolicy {
-    let percent = [1, 10, 35, 50, 100][chance.index(5)];
-    let failures = chance.between(1, 5) as u32;
-    let base = chance.between(200, 5_000);
+fn outliers(rng: &mut SimRng) -> OutlierPolicy {
+    let percent = [1, 10, 35, 50, 100][rng.index(5)];
+    let failures = rng.between(1, 5) as u32;
+    let base = rng.between(200, 5_000);
     OutlierPolicy {
-        disabled: chance.per_mille(150),
+        disabled: rng.per_mille(150),
         consecutive_failures: Count::new("failures", failures).expect("in range"),
         max_ejected_percent: Count::new("percent", percent).expect("in range"),
         base_ejection: Span::from_millis("ejection", base).expect("in range"),
@@ -77,8 +77,8 @@ fn outliers(chance: &mut Chance) -> OutlierPolicy {
 }
 
 /// A random capacity for an instance. `None`: the capacity that the instance registered.
-pub(crate) fn capacity(chance: &mut Chance) -> Option<Capacity> {
-    let capacity = [10, 50, 100, 200, 400][chance.index(5)];
+pub(crate) fn capacity(rng: &mut SimRng) -> Option<Capacity> {
+    let capacity = [10, 50, 100, 200, 400][rng.index(5)];
     let capacity = Capacity::new(capacity).expect("in range");
-    chance.per_mille(800).then_some(capacity)
+    rng.per_mille(800).then_some(capacity)
 }

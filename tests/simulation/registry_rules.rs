@@ -24,7 +24,7 @@ pub(crate) fn check_step(
     if let Err(what) = decisions::check(before, now, at, command) {
         return wrong(what);
     }
-    if keeps_a_reused_address(now) {
+    if keeps_reused_address(now) {
         return wrong("a SUSPECT instance has the address of a newer one");
     }
     for service in now.services() {
@@ -36,7 +36,7 @@ pub(crate) fn check_step(
             return wrong("weights do not sum to the whole");
         }
         let earlier = before.service(service.name());
-        if earlier.is_some_and(|earlier| has_lit_a_new_group(earlier, service)) {
+        if earlier.is_some_and(|earlier| has_activated_new_group(earlier, service)) {
             return wrong("a new group of a live service has weight");
         }
         if !rolled_back_exactly(service) {
@@ -70,14 +70,14 @@ fn is_same(before: &Registry, now: &Registry) -> bool {
 
 /// Whether a SUSPECT instance has the address of a newer one. Each instance in the simulation is a
 /// separate process.
-fn keeps_a_reused_address(registry: &Registry) -> bool {
+fn keeps_reused_address(registry: &Registry) -> bool {
     let all = || registry.services().flat_map(|service| service.instances());
     let mut suspects = all().filter(|instance| instance.suspect_since().is_some());
     suspects
         .any(|old| all().any(|other| other.address() == old.address() && other.lease > old.lease))
 }
 
-fn has_lit_a_new_group(before: &Service, now: &Service) -> bool {
+fn has_activated_new_group(before: &Service, now: &Service) -> bool {
     before.route().is_some()
         && (now.groups())
             .filter(|group| before.group(&group.name).is_none())

@@ -6,8 +6,8 @@ use trimtab_client::sticky::{BUCKETS, Bucket, StickyKey};
 use trimtab_tests::simulated_caller::{Attempts, Outcome, Picked};
 
 use crate::callers::CallerAction;
-use crate::chance::Chance;
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
+use crate::rng::SimRng;
 use crate::world::{SERVICES, World};
 
 /// The maximum number of attempts of a call, as in the client.
@@ -19,7 +19,7 @@ const KEYS: u64 = 40;
 #[derive(Debug)]
 pub(crate) struct Call {
     pub(crate) service: usize,
-    pub(crate) tie: Tie,
+    pub(crate) stickiness: Stickiness,
     turn: Attempts,
     /// The instances that it was sent to, over the connections that they still have.
     pub(crate) tried: Vec<String>,
@@ -28,12 +28,12 @@ pub(crate) struct Call {
     /// The number of attempts so far.
     pub(crate) attempts: u32,
     /// Whether the call may be retried after an instance returned an error.
-    is_repeatable: bool,
+    is_retryable: bool,
 }
 
 /// What makes a call sticky.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tie {
+pub(crate) enum Stickiness {
     Nothing,
     /// The number of the user that the call is for.
     Key(u64),
@@ -43,41 +43,41 @@ pub(crate) enum Tie {
 
 /// A call that an instance is processing.
 #[derive(Debug)]
-pub(crate) struct UnderWay {
+pub(crate) struct InFlight {
     pub(crate) call: Call,
     picked: Picked,
     fails: bool,
 }
 
-impl Tie {
-    fn draw(chance: &mut Chance) -> Self {
-        match chance.between(0, 99) {
-            0..40 => Self::Key(chance.between(1, KEYS)),
-            40..45 => Self::Bucket(chance.between(0, u64::from(BUCKETS) - 1) as u16),
+impl Stickiness {
+    fn draw(rng: &mut SimRng) -> Self {
+        match rng.between(0, 99) {
+            0..40 => Self::Key(rng.between(1, KEYS)),
+            40..45 => Self::Bucket(rng.between(0, u64::from(BUCKETS) - 1) as u16),
             _ => Self::Nothing,
         }
     }
 }
 
 impl Call {
-    pub(crate) fn draw(service: usize, chance: &mut Chance) -> Self {
-        let tie = Tie::draw(chance);
-        let turn = match tie {
-            Tie::Nothing => Attempts::default(),
-            Tie::Bucket(number) => Attempts::sticky(None, Bucket::new(number)),
-            Tie::Key(number) => {
+    pub(crate) fn draw(service: usize, rng: &mut SimRng) -> Self {
+        let stickiness = Stickiness::draw(rng);
+        let turn = match stickiness {
+            Stickiness::Nothing => Attempts::default(),
+            Stickiness::Bucket(number) => Attempts::sticky(None, Bucket::new(number)),
+            Stickiness::Key(number) => {
                 let key = StickyKey::new(format!("user-{number}"));
                 Attempts::sticky(Some(key), None)
             }
         };
         Self {
             service,
-            tie,
+            stickiness,
             turn,
             tried: Vec::new(),
             failed_in: String::new(),
             attempts: 0,
-            is_repeatable: chance.per_mille(500),
+            is_retryable: rng.per_mille(500),
         }
     }
 }
@@ -87,7 +87,7 @@ impl World {
     pub(crate) fn call_all(&mut self, number: usize) -> Result<(), String> {
         for service in 0..SERVICES.len() {
             self.callers[number].made += 1;
-            let call = Call::draw(service, &mut self.chance);
+            let call = Call::draw(service, &mut self.rng);
             self.attempt(number, call, true)?;
         }
         Ok(())
@@ -105,16 +105,16 @@ impl World {
         while call.attempts < ATTEMPTS_MAX {
             let caller = &mut self.callers[number];
             let name = SERVICES[call.service];
-            if self.setup.planted == Some(Planted::TurnsSkipped) {
-                for _ in 0..caller.chance.between(0, 9) {
-                    let (mut turn, rng) = (Attempts::default(), caller.chance.generator());
+            if self.setup.planted == Some(PlantedBug::TurnsSkipped) {
+                for _ in 0..caller.rng.between(0, 9) {
+                    let (mut turn, rng) = (Attempts::default(), caller.rng.generator());
                     if let Some(unused) = caller.core.pick(name, &mut turn, now, rng) {
                         let not_sent = Outcome::NotSent;
                         caller.core.end_request(unused, not_sent, &mut turn, now);
                     }
                 }
             }
-            let rng = caller.chance.generator();
+            let rng = caller.rng.generator();
             let picked = caller.core.pick(name, &mut call.turn, now, rng);
             self.check_pick(number, &call, picked.as_ref(), is_first)?;
             is_first = false;
@@ -134,7 +134,7 @@ impl World {
                         self.callers[number].last_failure = self.now;
                     }
                 }
-                self.hand_over_request(number, peer, call, picked);
+                self.deliver_request(number, peer, call, picked);
                 return Ok(());
             }
             let is_dead = self.fleet[peer].is_dead();
@@ -154,38 +154,32 @@ impl World {
         Ok(())
     }
 
-    fn hand_over_request(
-        &mut self,
-        number: usize,
-        instance: usize,
-        mut call: Call,
-        picked: Picked,
-    ) {
+    fn deliver_request(&mut self, number: usize, instance: usize, mut call: Call, picked: Picked) {
         self.counts.requests += 1;
         // Record this now and not when the call fails: by then the instance may have a new
         // connection.
         call.tried.push(picked.instance().to_owned());
         let id = self.counts.requests;
-        let (wait, fails) = self.fleet[instance].serve(self.now, &mut self.chance);
+        let (wait, fails) = self.fleet[instance].serve(self.now, &mut self.rng);
         let caller = &mut self.callers[number];
-        let under_way = UnderWay {
+        let in_flight = InFlight {
             call,
             picked,
             fails,
         };
-        caller.under_way.insert(id, under_way);
-        self.caller_at(number, wait, CallerAction::Answered(id));
+        caller.in_flight.insert(id, in_flight);
+        self.schedule_caller_action(number, wait, CallerAction::Response(id));
     }
 
     /// An instance returns a response or an error.
     pub(crate) fn request_ended(&mut self, number: usize, id: u64) -> Result<(), String> {
         let now = Duration::from_millis(self.now);
         let caller = &mut self.callers[number];
-        let Some(UnderWay {
+        let Some(InFlight {
             mut call,
             picked,
             fails,
-        }) = caller.under_way.remove(&id)
+        }) = caller.in_flight.remove(&id)
         else {
             return Ok(());
         };
@@ -199,11 +193,11 @@ impl World {
             .core
             .end_request(picked, outcome, &mut call.turn, now);
         if is_suspicious {
-            let wait = self.chance.between(0, 3);
-            self.caller_at(number, wait, CallerAction::CheckFailures(call.service));
+            let wait = self.rng.between(0, 3);
+            self.schedule_caller_action(number, wait, CallerAction::CheckFailures(call.service));
         }
-        if fails && call.is_repeatable {
-            self.counts.repeats += 1;
+        if fails && call.is_retryable {
+            self.counts.retries += 1;
             return self.attempt(number, call, false);
         }
         self.counts.requests_failed += u64::from(fails);

@@ -2,7 +2,7 @@
 //! group of its own.
 
 use crate::faults::ROLLING;
-use crate::fleet::{Instance, Life};
+use crate::fleet::{Instance, Lifecycle};
 use crate::world::{Event, SERVICES, World};
 
 /// The shortest and the longest time between two steps, in milliseconds.
@@ -20,9 +20,9 @@ pub(crate) struct Rolling {
 }
 
 impl World {
-    pub(crate) fn begin_rolling(&mut self) {
+    pub(crate) fn start_rolling_updates(&mut self) {
         if self.has_kind(ROLLING) && !self.has_rollouts {
-            self.rolling.service = self.chance.index(SERVICES.len());
+            self.rolling.service = self.rng.index(SERVICES.len());
             self.at(self.now, Event::Roll);
         }
     }
@@ -32,16 +32,16 @@ impl World {
         if self.healed {
             return;
         }
-        let next = self.now + self.chance.between(STEP_MS.0, STEP_MS.1);
+        let next = self.now + self.rng.between(STEP_MS.0, STEP_MS.1);
         self.at(next, Event::Roll);
         if let Some((old, new)) = self.rolling.pair {
             let is_ready = self.fleet[new].is_ready();
-            if !is_ready && self.fleet[new].life != Life::Gone {
+            if !is_ready && self.fleet[new].life != Lifecycle::Gone {
                 return;
             }
             self.rolling.pair = None;
-            if is_ready && self.fleet[old].life == Life::Alive {
-                self.fleet[old].life = Life::Leaving;
+            if is_ready && self.fleet[old].life == Lifecycle::Alive {
+                self.fleet[old].life = Lifecycle::Leaving;
                 self.counts.rolled += 1;
             }
         }
@@ -49,7 +49,7 @@ impl World {
         let version = format!("r{}", self.rolling.version);
         let is_old = |instance: &Instance| {
             let (of, group) = instance.release();
-            instance.life == Life::Alive && of.as_str() == service && group.as_str() != version
+            instance.life == Lifecycle::Alive && of.as_str() == service && group.as_str() != version
         };
         let Some(old) = self.fleet.iter().position(is_old) else {
             self.rolling.version += 1;
@@ -57,7 +57,7 @@ impl World {
         };
         let (number, replicas) = (self.fleet.len(), self.replicas());
         let names = (service, version.as_str());
-        let new = Instance::new(number, names, replicas, &mut self.chance);
+        let new = Instance::new(number, names, replicas, &mut self.rng);
         self.at(self.now, Event::Actor(new.node()));
         self.fleet.push(new);
         self.rolling.pair = Some((old, number));

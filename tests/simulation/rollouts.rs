@@ -23,13 +23,13 @@ use crate::packet::{Call, Node, Packet, Request};
 use crate::world::{Event, GROUPS, SERVICES, World};
 
 /// The time between two reports, in milliseconds.
-const REPORT_EVERY: u64 = 200;
+const REPORT_INTERVAL: u64 = 200;
 /// The calls to a service in one report. They are enough for the proof of a short bake.
 const REQUESTS_PER_REPORT: u64 = 500;
 /// The calls of each release that fail in an outage of a shared dependency.
 const OUTAGE_PERCENT: u64 = 4;
 /// How long the rollouts may take to reach an answer after the last failure, in milliseconds.
-const ANSWER_WITHIN: u64 = 300_000;
+const VERDICT_TIMEOUT: u64 = 300_000;
 /// The time of the healthy calls that [`baseline`] has, in milliseconds.
 pub(crate) const BASELINE_MS: u64 = 36_000;
 
@@ -55,15 +55,15 @@ fn requests_per_report(weight: u32) -> u64 {
 
 impl World {
     /// Decides which releases are bad, and starts the reports and the operator's requests.
-    pub(crate) fn begin_rollouts(&mut self) {
+    pub(crate) fn start_rollouts(&mut self) {
         for service in SERVICES {
             for group in &GROUPS[1..] {
-                let percent = [0, 0, 0, 0, 10, 100][self.chance.index(6)];
+                let percent = [0, 0, 0, 0, 10, 100][self.rng.index(6)];
                 let failing = &mut self.ledger.rollouts.failing_percent;
                 failing.insert(release(service, group), percent);
             }
         }
-        self.ledger.rollouts.has_incidents = self.chance.per_mille(300);
+        self.ledger.rollouts.has_incidents = self.rng.per_mille(300);
         self.at(self.now, Event::ReportRequests);
         // A step back needs a baseline.
         let has_incidents = self.ledger.rollouts.has_incidents;
@@ -73,10 +73,10 @@ impl World {
 
     /// Reports calls to one replica. They follow the weights that this replica knows.
     pub(crate) fn report_requests(&mut self) {
-        self.at(self.now + REPORT_EVERY, Event::ReportRequests);
+        self.at(self.now + REPORT_INTERVAL, Event::ReportRequests);
         let may_begin = self.ledger.rollouts.has_incidents && self.now > BASELINE_MS;
-        if may_begin && !self.healed && self.chance.per_mille(10) {
-            self.begin_incident();
+        if may_begin && !self.healed && self.rng.per_mille(10) {
+            self.start_incident();
         }
         if self.ledger.rollouts.silence.contains(&self.now) {
             return;
@@ -86,14 +86,14 @@ impl World {
         } else {
             0
         };
-        let machine = &self.machines[self.chance.index(self.machines.len())];
+        let machine = &self.machines[self.rng.index(self.machines.len())];
         let Some(host) = &machine.host else {
             return;
         };
         let newest = self.ledger.registry().clone();
         self.ledger
             .rollouts
-            .note_missed_requests(host.replica().registry(), &newest);
+            .record_missed_requests(host.replica().registry(), &newest);
         let mut loads = Vec::new();
         for service in host.replica().registry().services() {
             let routes = service.route().into_iter();
@@ -121,20 +121,20 @@ impl World {
 
     /// All releases fail some calls for a while. Or a canary begins to fail, also after it has
     /// shipped. Its callers may then fall silent, as if it had crashed them.
-    fn begin_incident(&mut self) {
-        let until = self.now + self.chance.between(10_000, 30_000);
+    fn start_incident(&mut self) {
+        let until = self.now + self.rng.between(10_000, 30_000);
         let newest = self.ledger.registry().rollouts().open().next();
         let canary = newest.map(|rollout| rollout.canaries[0].clone());
         let ledger = &mut self.ledger.rollouts;
-        let Some(canary) = canary.filter(|_| self.chance.per_mille(600)) else {
+        let Some(canary) = canary.filter(|_| self.rng.per_mille(600)) else {
             ledger.outage_until = until;
             return;
         };
         ledger
             .failing_percent
             .insert((canary.service, canary.group), 100);
-        if self.chance.per_mille(600) {
-            ledger.silence = self.now + self.chance.between(0, 2_000)..until;
+        if self.rng.per_mille(600) {
+            ledger.silence = self.now + self.rng.between(0, 2_000)..until;
         }
     }
 
@@ -153,23 +153,23 @@ impl World {
         let mut delay = 1;
         // An incident causes many checkpoints. No leader would last until its step back.
         let is_spared = self.ledger.rollouts.has_incidents && command.to == Move::Stay;
-        if !self.healed && !is_spared && self.chance.per_mille(300) {
+        if !self.healed && !is_spared && self.rng.per_mille(300) {
             let successor = replica % self.replicas() + 1;
-            self.ask_itself(replica, 0, Request::Transfer(successor));
-            delay = self.chance.between(1, 300);
+            self.send_to_self(replica, 0, Request::Transfer(successor));
+            delay = self.rng.between(1, 300);
         }
-        self.ask_itself(replica, delay, Request::Move(command));
+        self.send_to_self(replica, delay, Request::Move(command));
     }
 
-    fn ask_itself(&mut self, replica: u64, delay: u64, request: Request) {
+    fn send_to_self(&mut self, replica: u64, delay: u64, request: Request) {
         let (from, to) = (Node::Replica(replica), Node::Replica(replica));
-        let packet = without_answer(request);
+        let packet = fire_and_forget(request);
         self.at(self.now + delay, Event::Arrive { from, to, packet });
     }
 
     /// Runs until each rollout has an answer. Later moves are dropped, so that the log ends.
     pub(crate) fn finish_rollouts(&mut self) -> Result<(), String> {
-        let deadline = self.now + ANSWER_WITHIN;
+        let deadline = self.now + VERDICT_TIMEOUT;
         while let Some(open) = self.ledger.rollouts.unanswered(self.ledger.registry()) {
             if self.now >= deadline {
                 return Err(format!("a rollout has no answer: {open}"));
@@ -188,7 +188,7 @@ pub(crate) fn baseline() -> History {
         let totals = LoadTotals {
             group: GROUPS[0].to_owned(),
             totals: Some(RequestTotals {
-                requests: at_ms / REPORT_EVERY * REQUESTS_PER_REPORT,
+                requests: at_ms / REPORT_INTERVAL * REQUESTS_PER_REPORT,
                 ..RequestTotals::default()
             }),
             ..LoadTotals::default()
@@ -224,7 +224,7 @@ fn load(requests: u64, errors: u64) -> Load {
 }
 
 /// The checks see the result of the request in the log, so they need no answer.
-fn without_answer(request: Request) -> Packet {
+fn fire_and_forget(request: Request) -> Packet {
     let (id, path) = (0, Vec::new());
     Packet::Call(Call { id, path, request })
 }

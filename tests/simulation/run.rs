@@ -4,13 +4,13 @@ use trimtab_registry::instance::Status;
 
 use crate::checker::{Verdict, check};
 use crate::counts::Counts;
-use crate::fleet::Life;
+use crate::fleet::Lifecycle;
 use crate::history::{Model, Operation};
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 use crate::world::{DRIFT_MAX, Event, World};
 
 /// The time before the first failure, in milliseconds. The first instances register in this time.
-const QUIET_MS: u64 = 2_500;
+const WARMUP_MS: u64 = 2_500;
 /// The longest TTL of an instance, in milliseconds.
 const TTL_MAX_MS: u64 = 9_000;
 /// How long the recovery may take after the last failure, in milliseconds. This is in addition to a
@@ -21,18 +21,18 @@ const SETTLE_MS: u64 = 9_000;
 /// milliseconds. The addresses in them can belong to other instances by then.
 const LOST_VIEWS_MS: u64 = 10_000;
 
-/// Runs one seed. [`World::new`] describes `sought` and `planted`.
+/// Runs one seed. [`World::new`] describes `target_bug` and `planted`.
 ///
 /// # Errors
 ///
 /// The check that failed.
 pub(crate) fn run(
     seed: u64,
-    sought: Option<Planted>,
-    planted: Option<Planted>,
+    target_bug: Option<PlantedBug>,
+    planted: Option<PlantedBug>,
 ) -> Result<Counts, String> {
-    let mut world = World::new(seed, sought, planted);
-    world.run_until(QUIET_MS)?;
+    let mut world = World::new(seed, target_bug, planted);
+    world.run_until(WARMUP_MS)?;
     if !world.has_all_services() {
         return Err("nothing could be registered though nothing went wrong".to_owned());
     }
@@ -40,15 +40,15 @@ pub(crate) fn run(
     let start = world.begin();
     world.healed = false;
     world.at(world.now, Event::Fault);
-    world.begin_rolling();
+    world.start_rolling_updates();
     // A step back needs a baseline, and then a service that is worse for 12 seconds.
     let more = if world.ledger.rollouts.has_incidents {
         crate::rollouts::BASELINE_MS + 30_000
     } else {
         0
     };
-    let trouble = world.chance.between(8_000, 30_000) + more;
-    world.run_until(QUIET_MS + trouble)?;
+    let fault_duration = world.rng.between(8_000, 30_000) + more;
+    world.run_until(WARMUP_MS + fault_duration)?;
     world.heal();
     world.run_until(world.now + 4_000)?;
     for script in &mut world.scripts {
@@ -64,17 +64,17 @@ pub(crate) fn run(
     let undecided = check_history(&world, &start)?;
     let mut counts = world.counts.clone();
     counts.add(&world.ledger.rollouts.counts);
-    counts.trace = world.traced();
+    counts.trace = world.trace_checksum();
     counts.undecided = undecided;
     counts.applied = world.ledger.registry().applied().index;
     counts.expired = world.ledger.expired;
     let operations = || world.scripts.iter().flat_map(|script| &script.operations);
     counts.operations = operations().count() as u64;
     counts.unanswered = operations()
-        .filter(|operation| operation.answer.is_none())
+        .filter(|operation| operation.response.is_none())
         .count() as u64;
 
-    if sought.is_none() {
+    if target_bug.is_none() {
         world.check_delayed_commands()?;
     }
     Ok(counts)
@@ -83,7 +83,11 @@ pub(crate) fn run(
 fn check_end(world: &World) -> Result<(), String> {
     let last = world.ledger.registry().applied().index;
     world.check_members()?;
-    for machine in world.machines.iter().filter(|machine| !machine.is_out) {
+    for machine in world
+        .machines
+        .iter()
+        .filter(|machine| !machine.is_out_of_service)
+    {
         let applied = machine.host.as_ref().map(|host| host.replica().applied());
         if world.is_removed(machine.id) {
             continue;
@@ -98,15 +102,15 @@ fn check_end(world: &World) -> Result<(), String> {
     for instance in &world.fleet {
         let service = world.ledger.registry().service(&instance.service);
         let found = service.and_then(|service| service.instance(&instance.id));
-        let is_well = found.is_some_and(|registered| {
+        let is_healthy = found.is_some_and(|registered| {
             let holds = instance.lease.as_ref().map(|key| key.lease) == Some(registered.lease);
             holds && registered.status() == Status::Ready
         });
         match instance.life {
-            Life::Alive if !is_well => {
+            Lifecycle::Alive if !is_healthy => {
                 return Err(format!("{instance:?} lives and is registered as {found:?}"));
             }
-            Life::Gone if found.is_some() => {
+            Lifecycle::Gone if found.is_some() => {
                 return Err(format!(
                     "{instance:?} is gone and still registered: {found:?}"
                 ));
@@ -136,12 +140,12 @@ fn check_callers(world: &World) -> Result<(), String> {
                 ));
             }
         }
-        let (waiting, under_way) = caller.in_flight();
+        let (waiting, in_flight) = caller.in_flight();
         let stuck = caller.stuck_requests();
         if stuck > 0 {
             return Err(format!("{stuck} calls of caller {number} still wait"));
         }
-        if caller.made != caller.ended + (waiting + under_way) as u64 {
+        if caller.made != caller.ended + (waiting + in_flight) as u64 {
             return Err(format!(
                 "caller {number} made {} calls, {} ended",
                 caller.made, caller.ended
@@ -168,7 +172,7 @@ fn check_history(world: &World, start: &Model) -> Result<u64, String> {
     match check(start, &operations) {
         Verdict::Linearizable => Ok(0),
         Verdict::Undecided => Ok(1),
-        Verdict::Impossible => Err(format!(
+        Verdict::NotLinearizable => Err(format!(
             "no order explains what {} operations were told",
             operations.len()
         )),

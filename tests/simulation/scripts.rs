@@ -7,18 +7,18 @@ use trimtab_registry::command::{
 };
 use trimtab_registry::group::GroupState;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
-use trimtab_registry::outcome::{Outcome, Routed};
+use trimtab_registry::outcome::{Outcome, RouteUpdate};
 use trimtab_registry::policy::RoutePolicy;
-use trimtab_registry::rejection::{RefusalKind, Rejection};
+use trimtab_registry::rejection::{Rejection, RejectionKind};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{Route, Weights};
 use trimtab_registry::text::{Author, Reason, RequestId};
 use trimtab_server::raft::entry::encode_command;
 
-use crate::chance::Chance;
-use crate::history::{Answered, Ask, Operation, Told};
-use crate::packet::{Answer, Node, Outbox, Reply, Request, RouteRead};
+use crate::history::{ObservedRoute, Operation, RouteRequest, RouteResponse};
+use crate::packet::{Node, Outbox, Reply, Request, Response, RouteRead};
 use crate::policies::{capacity, policy, weights};
+use crate::rng::SimRng;
 
 /// The maximum number of attempts of a request. All attempts have the same request id.
 const ATTEMPTS_MAX: u32 = 4;
@@ -26,7 +26,7 @@ const TIMEOUT: u64 = 1_500;
 /// How long a script waits for one answer about acks, and until all callers use a change, in
 /// milliseconds.
 const ACKS_TIMEOUT: u64 = 1_300;
-const FOLLOWED_FOR: u64 = 4_000;
+const ACK_WAIT_TIMEOUT: u64 = 4_000;
 
 /// One script.
 #[derive(Debug)]
@@ -38,30 +38,30 @@ pub(crate) struct Script {
     known: Vec<RouteRead>,
     /// The newest revision in the answers that it received.
     newest: u64,
-    under_way: Option<UnderWay>,
-    pub(crate) following: Option<Following>,
+    in_flight: Option<InFlight>,
+    pub(crate) ack_wait: Option<AckWait>,
     /// Whether it makes no new requests.
     pub(crate) is_over: bool,
     pub(crate) operations: Vec<Operation>,
     /// The longest pause between two requests, in milliseconds.
     rest: u64,
-    rests_until: u64,
+    idle_until: u64,
 }
 
 /// The state of a script that waits until every caller uses its change, as `switch --wait` does.
 #[derive(Debug)]
-pub(crate) struct Following {
+pub(crate) struct AckWait {
     pub(crate) services: Vec<ServiceName>,
     pub(crate) revision: u64,
     pub(crate) call: u64,
-    ask_at: u64,
+    next_poll: u64,
     until: u64,
 }
 
 #[derive(Debug)]
-struct UnderWay {
+struct InFlight {
     called: u64,
-    ask: Option<Ask>,
+    route_request: Option<RouteRequest>,
     request: Request,
     call: u64,
     deadline: u64,
@@ -79,160 +79,160 @@ impl Script {
             requests: 0,
             known: Vec::new(),
             newest: 0,
-            under_way: None,
-            following: None,
+            in_flight: None,
+            ack_wait: None,
             is_over: false,
             operations: Vec::new(),
             rest,
-            rests_until: 0,
+            idle_until: 0,
         }
     }
 
     /// Starts a request, or repeats one that had no answer in time. `moment` counts all events.
-    pub(crate) fn wake(&mut self, now: u64, moment: u64, chance: &mut Chance, out: &mut Outbox) {
-        out.wakes.push(chance.between(20, 400));
-        if self.following.is_some() {
-            return self.follow(now, chance, out);
+    pub(crate) fn wake(&mut self, now: u64, moment: u64, rng: &mut SimRng, out: &mut Outbox) {
+        out.wakes.push(rng.between(20, 400));
+        if self.ack_wait.is_some() {
+            return self.follow(now, rng, out);
         }
-        match &mut self.under_way {
+        match &mut self.in_flight {
             Some(waiting) if waiting.deadline > now => {}
             Some(waiting) => {
                 waiting.has_unknown_outcome = true;
-                self.try_again(now, moment, chance, out);
+                self.retry(now, moment, rng, out);
             }
-            None if self.is_over || now < self.rests_until => {}
+            None if self.is_over || now < self.idle_until => {}
             None => {
-                self.rests_until = now + chance.between(0, self.rest);
-                let (ask, request) = self.choose(now, chance);
-                self.under_way = Some(UnderWay {
+                self.idle_until = now + rng.between(0, self.rest);
+                let (route_request, request) = self.choose(now, rng);
+                self.in_flight = Some(InFlight {
                     called: moment,
-                    ask,
+                    route_request,
                     request,
                     call: 0,
                     deadline: 0,
                     attempts: 0,
                     has_unknown_outcome: false,
                 });
-                self.try_again(now, moment, chance, out);
+                self.retry(now, moment, rng, out);
             }
         }
     }
 
-    fn follow(&mut self, now: u64, chance: &mut Chance, out: &mut Outbox) {
-        let Some(following) = self
-            .following
+    fn follow(&mut self, now: u64, rng: &mut SimRng, out: &mut Outbox) {
+        let Some(ack_wait) = self
+            .ack_wait
             .as_mut()
-            .filter(|following| now < following.until)
+            .filter(|ack_wait| now < ack_wait.until)
         else {
-            self.following = None;
+            self.ack_wait = None;
             return;
         };
-        if following.ask_at > now {
+        if ack_wait.next_poll > now {
             return;
         }
         self.requests += 1;
-        following.call = self.requests;
-        following.ask_at = now + ACKS_TIMEOUT;
+        ack_wait.call = self.requests;
+        ack_wait.next_poll = now + ACKS_TIMEOUT;
         let request = Request::Acks {
-            services: following.services.clone(),
-            revision: following.revision,
+            services: ack_wait.services.clone(),
+            revision: ack_wait.revision,
         };
-        let to = chance.between(1, self.replicas);
+        let to = rng.between(1, self.replicas);
         out.call(Node::Script(self.number), to, self.requests, request);
     }
 
-    fn told_acks(&mut self, now: u64, call: u64, is_complete: bool) {
-        if let Some(following) = self
-            .following
+    fn on_acks(&mut self, now: u64, call: u64, is_complete: bool) {
+        if let Some(ack_wait) = self
+            .ack_wait
             .as_mut()
-            .filter(|following| following.call == call)
+            .filter(|ack_wait| ack_wait.call == call)
         {
-            following.ask_at = now;
+            ack_wait.next_poll = now;
             if is_complete {
-                self.following = None;
+                self.ack_wait = None;
             }
         }
     }
 
     /// Sometimes begins to wait until all callers use a change.
-    fn may_follow(&mut self, now: u64, told: &Answered, chance: &mut Chance) {
-        if let Answered::Changed(revision, routes) = told
-            && chance.per_mille(600)
+    fn maybe_wait_for_acks(&mut self, now: u64, route_response: &RouteResponse, rng: &mut SimRng) {
+        if let RouteResponse::Changed(revision, routes) = route_response
+            && rng.per_mille(600)
         {
             let changed = |service: &&ServiceName| routes.contains_key(&service.to_string());
-            self.following = Some(Following {
+            self.ack_wait = Some(AckWait {
                 services: self.services.iter().filter(changed).cloned().collect(),
                 revision: *revision,
                 call: 0,
-                ask_at: now,
-                until: now + FOLLOWED_FOR,
+                next_poll: now,
+                until: now + ACK_WAIT_TIMEOUT,
             });
         }
     }
 
     /// Handles an answer.
-    pub(crate) fn answered(
+    pub(crate) fn on_response(
         &mut self,
         now: u64,
         moment: u64,
-        answer: Answer,
-        chance: &mut Chance,
+        response: Response,
+        rng: &mut SimRng,
         out: &mut Outbox,
     ) {
-        if let Reply::Acks(tally) = answer.reply {
-            return self.told_acks(now, answer.id, tally.is_complete);
+        if let Reply::Acks(tally) = response.reply {
+            return self.on_acks(now, response.id, tally.is_complete);
         }
-        let Some(waiting) = self.under_way.as_mut() else {
+        let Some(waiting) = self.in_flight.as_mut() else {
             return;
         };
-        if waiting.call != answer.id {
+        if waiting.call != response.id {
             return;
         }
-        match answer.reply {
+        match response.reply {
             Reply::Read(revision, reads) => {
                 self.newest = self.newest.max(revision);
-                let told = reads.iter().map(|read| {
+                let route_response = reads.iter().map(|read| {
                     let (revision, route) = (read.revision, read.route.clone());
-                    (read.service.to_string(), Told { revision, route })
+                    (read.service.to_string(), ObservedRoute { revision, route })
                 });
-                let told = Answered::Read(told.collect());
+                let route_response = RouteResponse::Read(route_response.collect());
                 self.known = reads;
-                self.finish(moment, Some(told));
+                self.finish(moment, Some(route_response));
             }
             // An answer is final: no other attempt takes effect later.
             Reply::Decided { index, result } => {
                 self.newest = self.newest.max(index);
-                let told = told(result);
-                if let Some(told) = &told {
-                    self.may_follow(now, told, chance);
+                let route_response = to_response(result);
+                if let Some(route_response) = &route_response {
+                    self.maybe_wait_for_acks(now, route_response, rng);
                 } else {
-                    waiting.ask = None;
+                    waiting.route_request = None;
                 }
-                self.finish(moment, told);
+                self.finish(moment, route_response);
             }
             Reply::Unknown => {
                 waiting.has_unknown_outcome = true;
-                self.try_again(now, moment, chance, out);
+                self.retry(now, moment, rng, out);
             }
             // Nothing was done. Sometimes the script gives up here.
-            _ if chance.per_mille(400) => {
+            _ if rng.per_mille(400) => {
                 if !waiting.has_unknown_outcome {
-                    waiting.ask = None;
+                    waiting.route_request = None;
                 }
                 self.finish(moment, None);
             }
-            _ => self.try_again(now, moment, chance, out),
+            _ => self.retry(now, moment, rng, out),
         }
     }
 
-    fn try_again(&mut self, now: u64, moment: u64, chance: &mut Chance, out: &mut Outbox) {
-        let Some(waiting) = self.under_way.as_mut() else {
+    fn retry(&mut self, now: u64, moment: u64, rng: &mut SimRng, out: &mut Outbox) {
+        let Some(waiting) = self.in_flight.as_mut() else {
             return;
         };
         if waiting.attempts >= ATTEMPTS_MAX {
             let nothing_done = !waiting.has_unknown_outcome;
             if nothing_done {
-                waiting.ask = None;
+                waiting.route_request = None;
             }
             return self.finish(moment, None);
         }
@@ -240,48 +240,56 @@ impl Script {
         self.requests += 1;
         waiting.call = self.requests;
         waiting.deadline = now + TIMEOUT;
-        let to = chance.between(1, self.replicas);
+        let to = rng.between(1, self.replicas);
         let request = waiting.request.clone();
         out.call(Node::Script(self.number), to, self.requests, request);
     }
 
-    fn finish(&mut self, moment: u64, answer: Option<Answered>) {
-        let Some(UnderWay { called, ask, .. }) = self.under_way.take() else {
+    fn finish(&mut self, moment: u64, response: Option<RouteResponse>) {
+        let Some(InFlight {
+            called,
+            route_request,
+            ..
+        }) = self.in_flight.take()
+        else {
             return;
         };
-        let is_read = matches!(ask, Some(Ask::Read(_)));
-        let Some(ask) = ask.filter(|_| answer.is_some() || !is_read) else {
+        let is_read = matches!(route_request, Some(RouteRequest::Read(_)));
+        let Some(route_request) = route_request.filter(|_| response.is_some() || !is_read) else {
             return;
         };
         self.operations.push(Operation {
             called,
             // The request has a revision that was read before.
             started: called,
-            returned: answer.is_some().then_some(moment),
-            ask,
-            answer,
+            returned: response.is_some().then_some(moment),
+            request: route_request,
+            response,
         });
     }
 
-    fn choose(&mut self, now: u64, chance: &mut Chance) -> (Option<Ask>, Request) {
-        let choice = chance.between(0, 99);
+    fn choose(&mut self, now: u64, rng: &mut SimRng) -> (Option<RouteRequest>, Request) {
+        let choice = rng.between(0, 99);
         if self.known.is_empty() || choice < 45 {
             let names = self.services.iter().map(ToString::to_string).collect();
-            return (Some(Ask::Read(names)), Request::Read(self.services.clone()));
+            return (
+                Some(RouteRequest::Read(names)),
+                Request::Read(self.services.clone()),
+            );
         }
-        let change = self.change(now, chance);
-        let at = chance.index(self.known.len());
-        let (ask, command) = match choice {
-            45..80 => self.shift(at, change, chance),
-            80..88 => self.rollback(at, change, chance),
-            88..95 => self.adjust(at, change, chance),
-            _ => self.teardown(at, change, chance),
+        let change = self.change(now, rng);
+        let at = rng.index(self.known.len());
+        let (route_request, command) = match choice {
+            45..80 => self.shift(at, change, rng),
+            80..88 => self.rollback(at, change, rng),
+            88..95 => self.adjust(at, change, rng),
+            _ => self.teardown(at, change, rng),
         };
         let bytes: Bytes = encode_command(&command);
-        (ask, Request::Propose(bytes))
+        (route_request, Request::Propose(bytes))
     }
 
-    fn change(&mut self, now: u64, chance: &mut Chance) -> Change {
+    fn change(&mut self, now: u64, rng: &mut SimRng) -> Change {
         self.requests += 1;
         let id = format!("{}-{}", self.number, self.requests);
         Change {
@@ -289,27 +297,32 @@ impl Script {
             reason: Reason::default(),
             at_ms: now,
             request_id: RequestId::parse(&id).expect("short"),
-            force: chance.per_mille(700),
-            retry: chance.per_mille(600),
+            force: rng.per_mille(700),
+            retry: rng.per_mille(600),
             started: Some(Revision(self.newest)),
         }
     }
 
-    fn shift(&self, at: usize, change: Change, chance: &mut Chance) -> (Option<Ask>, Command) {
-        let all = chance.per_mille(250);
+    fn shift(
+        &self,
+        at: usize,
+        change: Change,
+        rng: &mut SimRng,
+    ) -> (Option<RouteRequest>, Command) {
+        let all = rng.per_mille(250);
         let chosen = (self.known.iter().enumerate()).filter(|(number, _)| all || *number == at);
-        let mut asked = Vec::new();
+        let mut request = Vec::new();
         let mut shifts = Vec::new();
         for (_, read) in chosen {
-            let expected = chance.per_mille(700).then_some(read.revision);
-            let weights = weights(read, chance);
-            let policy = if chance.per_mille(500) {
+            let expected = rng.per_mille(700).then_some(read.revision);
+            let weights = weights(read, rng);
+            let policy = if rng.per_mille(500) {
                 read.policy
             } else {
-                policy(chance)
+                policy(rng)
             };
-            let route = in_words(&weights, &policy);
-            asked.push((read.service.to_string(), expected, route));
+            let route = format_weights_and_policy(&weights, &policy);
+            request.push((read.service.to_string(), expected, route));
             shifts.push(ServiceShift {
                 service: read.service.clone(),
                 target: Target::Weights(weights),
@@ -320,26 +333,31 @@ impl Script {
             });
         }
         (
-            Some(Ask::Shift(asked)),
+            Some(RouteRequest::Shift(request)),
             Command::Shift(Shift { shifts, change }),
         )
     }
 
-    fn rollback(&self, at: usize, change: Change, chance: &mut Chance) -> (Option<Ask>, Command) {
+    fn rollback(
+        &self,
+        at: usize,
+        change: Change,
+        rng: &mut SimRng,
+    ) -> (Option<RouteRequest>, Command) {
         let read = &self.known[at];
-        let expected = chance.per_mille(700).then_some(read.revision);
-        let undo = match chance.between(0, 3) {
+        let expected = rng.per_mille(700).then_some(read.revision);
+        let undo = match rng.between(0, 3) {
             0 | 1 => Undo::LastChange,
             2 if !read.groups.is_empty() => {
-                let at = chance.index(read.groups.len());
+                let at = rng.index(read.groups.len());
                 Undo::Group(Some(read.groups[at].0.clone()))
             }
             _ => Undo::Group(None),
         };
         let service = read.service.to_string();
-        let ask = match undo {
-            Undo::LastChange => Ask::Undo(service, expected),
-            _ => Ask::TakeBack(service, expected),
+        let route_request = match undo {
+            Undo::LastChange => RouteRequest::Undo(service, expected),
+            _ => RouteRequest::RollbackGroup(service, expected),
         };
         let target = RollbackTarget {
             service: read.service.clone(),
@@ -347,22 +365,30 @@ impl Script {
             expected: expected.map(Revision),
         };
         let targets = vec![target];
-        (Some(ask), Command::Rollback(Rollback { targets, change }))
+        (
+            Some(route_request),
+            Command::Rollback(Rollback { targets, change }),
+        )
     }
 
     /// Not recorded in the history, because it does not change the route.
-    fn adjust(&self, at: usize, change: Change, chance: &mut Chance) -> (Option<Ask>, Command) {
+    fn adjust(
+        &self,
+        at: usize,
+        change: Change,
+        rng: &mut SimRng,
+    ) -> (Option<RouteRequest>, Command) {
         let read = &self.known[at];
         let none = || InstanceId::parse("none").expect("an id");
         let instance = if read.instances.is_empty() {
             none()
         } else {
-            read.instances[chance.index(read.instances.len())].clone()
+            read.instances[rng.index(read.instances.len())].clone()
         };
         let adjust = AdjustInstance {
             service: read.service.clone(),
             instance,
-            adjustment: Adjustment::Capacity(capacity(chance)),
+            adjustment: Adjustment::Capacity(capacity(rng)),
             expected: None,
             change,
         };
@@ -374,8 +400,8 @@ impl Script {
         &self,
         at: usize,
         mut change: Change,
-        chance: &mut Chance,
-    ) -> (Option<Ask>, Command) {
+        rng: &mut SimRng,
+    ) -> (Option<RouteRequest>, Command) {
         let read = &self.known[at];
         let idle = |(_, state): &&(GroupName, GroupState)| {
             matches!(state, GroupState::Standby | GroupState::RolledBack)
@@ -384,7 +410,7 @@ impl Script {
         let group = if idle.is_empty() {
             GroupName::parse("none").expect("a name")
         } else {
-            idle[chance.index(idle.len())].0.clone()
+            idle[rng.index(idle.len())].0.clone()
         };
         change.force = false;
         let teardown = Teardown {
@@ -400,39 +426,44 @@ impl Script {
 }
 
 /// The weights and the policy of a route, as text for the checker of histories.
-pub(crate) fn what_it_asks(route: &Route) -> String {
-    in_words(&route.weights, &route.policy)
+pub(crate) fn format_route(route: &Route) -> String {
+    format_weights_and_policy(&route.weights, &route.policy)
 }
 
-fn in_words(weights: &Weights, policy: &RoutePolicy) -> String {
+fn format_weights_and_policy(weights: &Weights, policy: &RoutePolicy) -> String {
     format!("{weights:?} {policy:?}")
 }
 
 /// The answer for the history. `None`: another request came first, so this one is left out.
-fn told(result: Result<Outcome, Rejection>) -> Option<Answered> {
+fn to_response(result: Result<Outcome, Rejection>) -> Option<RouteResponse> {
     Some(match result {
         Err(Rejection::Superseded { .. } | Rejection::StartedTooEarly { .. }) => return None,
         // An earlier attempt was refused, perhaps at another revision than the expected one.
-        Err(Rejection::Repeated(refusal)) if refusal.kind == RefusalKind::Outdated => return None,
-        Ok(Outcome::Shifted(routed) | Outcome::RolledBack(routed)) => told_of(&routed),
+        Err(Rejection::Replayed(refusal)) if refusal.kind == RejectionKind::Outdated => {
+            return None;
+        }
+        Ok(Outcome::Shifted(routed) | Outcome::RolledBack(routed)) => to_route_response(&routed),
         Err(Rejection::RevisionMismatch {
             service, current, ..
-        }) => Answered::Mismatch {
+        }) => RouteResponse::Mismatch {
             service: service.to_string(),
             current: current.0,
         },
-        _ => Answered::Refused,
+        _ => RouteResponse::Rejected,
     })
 }
 
-fn told_of(routed: &Routed) -> Answered {
+fn to_route_response(routed: &RouteUpdate) -> RouteResponse {
     if routed.changes.is_empty() {
-        return Answered::Unchanged;
+        return RouteResponse::Unchanged;
     }
     let revision = routed.revision.0;
     let routes = routed.changes.iter().map(|change| {
-        let route = what_it_asks(&change.after);
-        (change.service.to_string(), Told { revision, route })
+        let route = format_route(&change.after);
+        (
+            change.service.to_string(),
+            ObservedRoute { revision, route },
+        )
     });
-    Answered::Changed(revision, routes.collect())
+    RouteResponse::Changed(revision, routes.collect())
 }

@@ -2,7 +2,7 @@
 
 use trimtab_proto::v1::watch_request::Kind;
 
-use crate::packet::{Flow, Node};
+use crate::packet::{Node, StreamMessage};
 use crate::world::{Event, SERVICES, World};
 
 /// How long a caller, and a replica, may take to notice by pings that the other end is gone, in
@@ -17,9 +17,9 @@ const SURVIVED_MAX: u64 = 3_000;
 pub(crate) struct Stream {
     pub(crate) caller: usize,
     /// The number of the caller's process.
-    pub(crate) caller_life: u64,
+    pub(crate) caller_generation: u64,
     pub(crate) replica: u64,
-    pub(crate) replica_life: u64,
+    pub(crate) replica_generation: u64,
     pub(crate) opened: u64,
     /// When the replica received the subscription to each service.
     pub(crate) served_since: [Option<u64>; SERVICES.len()],
@@ -36,21 +36,21 @@ impl World {
         let stream = self.streams.len() as u64;
         self.streams.push(Stream {
             caller,
-            caller_life: self.callers[caller].life,
+            caller_generation: self.callers[caller].life,
             replica,
-            replica_life: self.machines[replica as usize - 1].life,
+            replica_generation: self.machines[replica as usize - 1].life,
             opened: self.now,
             served_since: [None; SERVICES.len()],
             ended: None,
             last: [self.now; 2],
             is_broken: false,
         });
-        self.flow(stream, true, Flow::Opened, 0);
+        self.flow(stream, true, StreamMessage::Opened, 0);
         stream
     }
 
     /// Sends a message on a stream: up to the replica, or down to the caller.
-    pub(crate) fn flow(&mut self, stream: u64, up: bool, flow: Flow, delay: u64) {
+    pub(crate) fn flow(&mut self, stream: u64, up: bool, flow: StreamMessage, delay: u64) {
         let at = &self.streams[stream as usize];
         if at.is_broken {
             return;
@@ -62,28 +62,28 @@ impl World {
             (replica, caller)
         };
         self.counts.flows += 1;
-        let mut time = self.now + delay + self.chance.between(1, 8);
-        if let Some(until) = self.network.cut_until(self.now, from, to) {
-            if until > self.now + SURVIVED_MAX || self.chance.per_mille(300) {
+        let mut time = self.now + delay + self.rng.between(1, 8);
+        if let Some(until) = self.network.partitioned_until(self.now, from, to) {
+            if until > self.now + SURVIVED_MAX || self.rng.per_mille(300) {
                 return self.break_stream(stream);
             }
-            time = until + self.chance.between(1, 300);
+            time = until + self.rng.between(1, 300);
         }
-        if self.chance.per_mille(self.network.late) {
-            time += self.chance.between(1, 900);
+        if self.rng.per_mille(self.network.late) {
+            time += self.rng.between(1, 900);
         }
-        if self.chance.per_mille(self.network.lost) {
+        if self.rng.per_mille(self.network.lost) {
             // A lost packet is sent again. Sometimes it is lost so often that the stream breaks.
-            if self.chance.per_mille(100) {
+            if self.rng.per_mille(100) {
                 return self.break_stream(stream);
             }
-            time += self.chance.between(200, 1_500);
+            time += self.rng.between(200, 1_500);
         }
         let last = &mut self.streams[stream as usize].last[usize::from(up)];
         *last = time.max(*last);
         let time = *last;
         let flow = Box::new(flow);
-        self.at(time, Event::Flow { stream, up, flow });
+        self.at(time, Event::StreamMessage { stream, up, flow });
     }
 
     /// Breaks a stream. Each end notices it at another time.
@@ -94,16 +94,16 @@ impl World {
         }
         at.is_broken = true;
         for up in [true, false] {
-            let time = self.now + self.chance.between(20, unnoticed_by(up));
-            let flow = Flow::Ended;
+            let time = self.now + self.rng.between(20, unnoticed_by(up));
+            let flow = StreamMessage::Ended;
             let flow = Box::new(flow);
-            self.at(time, Event::Flow { stream, up, flow });
+            self.at(time, Event::StreamMessage { stream, up, flow });
         }
     }
 
     /// The process at one end has ended. Its machine closes the stream at once, if it can reach the
     /// other end.
-    pub(crate) fn end_dies(&mut self, stream: u64, at_replica: bool) {
+    pub(crate) fn on_peer_exit(&mut self, stream: u64, at_replica: bool) {
         let at = &mut self.streams[stream as usize];
         if at.is_broken {
             return;
@@ -115,15 +115,15 @@ impl World {
         } else {
             (caller, replica)
         };
-        let longest = match self.network.cut_until(self.now, from, to) {
+        let longest = match self.network.partitioned_until(self.now, from, to) {
             Some(_) => unnoticed_by(!at_replica),
             None => 20,
         };
-        let time = self.now + self.chance.between(1, longest);
-        let flow = Flow::Ended;
+        let time = self.now + self.rng.between(1, longest);
+        let flow = StreamMessage::Ended;
         let up = !at_replica;
         let flow = Box::new(flow);
-        self.at(time, Event::Flow { stream, up, flow });
+        self.at(time, Event::StreamMessage { stream, up, flow });
     }
 
     /// The streams of a replica that are not broken.
@@ -138,8 +138,8 @@ impl World {
 
     /// Schedules a ping, because the replica is paused or the two ends cannot reach each other. If
     /// this is still so at that time, the stream breaks.
-    pub(crate) fn ping_later(&mut self, stream: u64) {
-        let time = self.now + self.chance.between(2_000, UNNOTICED_MAX);
+    pub(crate) fn schedule_ping(&mut self, stream: u64) {
+        let time = self.now + self.rng.between(2_000, UNNOTICED_MAX);
         self.at(time, Event::Ping { stream });
     }
 
@@ -147,35 +147,46 @@ impl World {
         let at = &self.streams[stream as usize];
         let (caller, replica) = (Node::Caller(at.caller), Node::Replica(at.replica));
         let is_stuck = self.machines[at.replica as usize - 1].paused_until > self.now;
-        let is_cut = self.network.cut_until(self.now, caller, replica).is_some()
-            || self.network.cut_until(self.now, replica, caller).is_some();
-        if is_stuck || is_cut {
+        let is_partitioned = self
+            .network
+            .partitioned_until(self.now, caller, replica)
+            .is_some()
+            || self
+                .network
+                .partitioned_until(self.now, replica, caller)
+                .is_some();
+        if is_stuck || is_partitioned {
             self.break_stream(stream);
         }
     }
 
     /// Delivers a message at one end of a stream.
-    pub(crate) fn flowed(&mut self, stream: u64, up: bool, flow: Flow) -> Result<(), String> {
+    pub(crate) fn deliver_stream_message(
+        &mut self,
+        stream: u64,
+        up: bool,
+        flow: StreamMessage,
+    ) -> Result<(), String> {
         let at = &mut self.streams[stream as usize];
         if !up {
-            let (caller, life) = (at.caller, at.caller_life);
-            return self.heard(caller, life, stream, flow);
+            let (caller, life) = (at.caller, at.caller_generation);
+            return self.on_stream_message(caller, life, stream, flow);
         }
         let replica = at.replica;
         let machine = &self.machines[replica as usize - 1];
-        if machine.life != at.replica_life || machine.host.is_none() {
+        if machine.life != at.replica_generation || machine.host.is_none() {
             // No process there knows the stream.
-            self.end_dies(stream, true);
+            self.on_peer_exit(stream, true);
             return Ok(());
         }
-        if matches!(flow, Flow::Ended) {
+        if matches!(flow, StreamMessage::Ended) {
             at.ended.get_or_insert(self.now);
         }
         // A replica refuses the streams of callers until it has caught up, and may have noticed the
         // end of this one.
         let is_open = (machine.host.as_ref()).is_some_and(|host| host.has_stream(stream));
         if is_open
-            && let Flow::Request(request) = &flow
+            && let StreamMessage::Request(request) = &flow
             && let Some(Kind::Subscribe(subscribe)) = &request.kind
             && let Some(service) = SERVICES.iter().position(|name| *name == subscribe.service)
         {
@@ -184,10 +195,10 @@ impl World {
         let applied = self.ledger.registry().applied();
         self.with_host(replica, |host| {
             match flow {
-                Flow::Opened => host.open_stream(stream, applied),
-                Flow::Request(request) => host.ask_on_stream(stream, request),
-                Flow::Ended => host.drop_stream(stream),
-                Flow::Answer(_) => {}
+                StreamMessage::Opened => host.open_stream(stream, applied),
+                StreamMessage::Request(request) => host.on_stream_request(stream, request),
+                StreamMessage::Ended => host.drop_stream(stream),
+                StreamMessage::Response(_) => {}
             }
             Ok(())
         })

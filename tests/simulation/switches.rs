@@ -1,33 +1,37 @@
 //! Checks what must be true when a script learns that all callers use its change.
 
 use trimtab_registry::name::ServiceName;
-use trimtab_server::callers::connected::BACK_WITHIN;
+use trimtab_server::callers::connected::RECONNECT_GRACE;
 
 use crate::lost_registry::own;
-use crate::packet::{Answer, Reply, Tally};
+use crate::packet::{Reply, Response, Tally};
 use crate::world::{SERVICES, World};
 
 impl World {
     /// Checks the answer to a script that all callers use its change. Each caller that was
     /// connected while the replicas were asked must use the change from then on.
-    pub(crate) fn check_complete(&mut self, script: usize, answer: &Answer) -> Result<(), String> {
-        let Reply::Acks(tally) = &answer.reply else {
+    pub(crate) fn check_complete(
+        &mut self,
+        script: usize,
+        response: &Response,
+    ) -> Result<(), String> {
+        let Reply::Acks(tally) = &response.reply else {
             return Ok(());
         };
-        let following = self.scripts[script].following.as_ref();
-        let Some(following) =
-            following.filter(|following| tally.is_complete && following.call == answer.id)
+        let ack_wait = self.scripts[script].ack_wait.as_ref();
+        let Some(ack_wait) =
+            ack_wait.filter(|ack_wait| tally.is_complete && ack_wait.call == response.id)
         else {
             return Ok(());
         };
         self.counts.switches += 1;
-        let following = (following.revision, following.services.clone());
+        let ack_wait = (ack_wait.revision, ack_wait.services.clone());
         for caller in 0..self.callers.len() {
             let at = &self.callers[caller];
-            let streams = [at.stream, at.stream_before];
+            let streams = [at.stream, at.previous_stream];
             for stream in streams.into_iter().flatten() {
                 if self.counts(stream, tally) {
-                    self.check_follows(caller, stream, tally.since, &following)?;
+                    self.check_follows(caller, stream, tally.since, &ack_wait)?;
                 }
             }
         }
@@ -39,8 +43,8 @@ impl World {
     fn counts(&self, stream: u64, tally: &Tally) -> bool {
         let at = &self.streams[stream as usize];
         let machine = &self.machines[at.replica as usize - 1];
-        let lives = machine.life == at.replica_life;
-        let was_served = |ended| lives && self.now < ended + BACK_WITHIN.as_millis() as u64;
+        let lives = machine.life == at.replica_generation;
+        let was_served = |ended| lives && self.now < ended + RECONNECT_GRACE.as_millis() as u64;
         let is_served = (machine.host.as_ref())
             .is_some_and(|host| host.has_stream(stream) || at.ended.is_some_and(was_served));
         // The others cannot know a removed replica that has not noticed its removal.
@@ -58,7 +62,7 @@ impl World {
         let at = &self.streams[stream as usize];
         let caller = &mut self.callers[caller];
         // A new process has the number of this caller now.
-        if caller.life != at.caller_life {
+        if caller.life != at.caller_generation {
             return Ok(());
         }
         for (number, name) in SERVICES.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! A checksum of all events of a run. If two runs of a seed differ in any event, their checksums
 //! differ.
 
-use crate::packet::{Flow, Node, Packet};
+use crate::packet::{Node, Packet, StreamMessage};
 use crate::world::Event;
 
 /// The checksum of all events so far, in order.
@@ -14,7 +14,7 @@ impl Trace {
     }
 
     /// Adds an event.
-    pub(crate) fn note(&mut self, now: u64, event: &Event) {
+    pub(crate) fn record(&mut self, now: u64, event: &Event) {
         self.add(now);
         match event {
             Event::Tick { replica, life } => self.all(&[1, *replica, *life]),
@@ -24,22 +24,22 @@ impl Trace {
                 match packet {
                     Packet::Raft { bytes, .. } => self.add(trimtab_proto::checksum(bytes)),
                     Packet::Call(call) => self.all(&[4, call.id, call.path.len() as u64]),
-                    Packet::Answer(answer) => self.all(&[5, answer.id]),
+                    Packet::Response(response) => self.all(&[5, response.id]),
                 }
             }
-            Event::SnapshotEnded { from, to, arrived } => {
+            Event::SnapshotFinished { from, to, arrived } => {
                 self.all(&[6, *from, *to, u64::from(*arrived)]);
             }
             Event::Unreachable { from, to } => self.all(&[7, *from, *to]),
             Event::Resume { replica } => self.all(&[8, *replica]),
             Event::Restart { replica } => self.all(&[9, *replica]),
             Event::Repaired { replica } => self.all(&[10, *replica]),
-            Event::Flow { stream, up, flow } => {
+            Event::StreamMessage { stream, up, flow } => {
                 let kind = match flow.as_ref() {
-                    Flow::Opened => 0,
-                    Flow::Request(_) => 1,
-                    Flow::Answer(_) => 2,
-                    Flow::Ended => 3,
+                    StreamMessage::Opened => 0,
+                    StreamMessage::Request(_) => 1,
+                    StreamMessage::Response(_) => 2,
+                    StreamMessage::Ended => 3,
                 };
                 self.all(&[11, *stream, u64::from(*up), kind]);
             }

@@ -5,11 +5,11 @@ use crate::world::{Event, World};
 
 impl World {
     /// Sends the messages of a node without a delay.
-    pub(crate) fn carry_away(&mut self, from: Node, out: Outbox) {
+    pub(crate) fn dispatch_now(&mut self, from: Node, out: Outbox) {
         self.dispatch(from, out, 0);
     }
 
-    pub(crate) fn carry_to(&mut self, from: Node, to: Node, packet: Packet) {
+    pub(crate) fn send_now(&mut self, from: Node, to: Node, packet: Packet) {
         self.send(from, to, packet, 0);
     }
 
@@ -29,7 +29,7 @@ impl World {
         if let Node::Instance(number) = from
             && out.sends.iter().any(asks)
         {
-            self.fleet[number].asked_after = self.ledger.newest_told;
+            self.fleet[number].requested_after = self.ledger.newest_acknowledged;
         }
         for (to, packet) in out.sends {
             self.send(from, to, packet, delay);
@@ -39,7 +39,7 @@ impl World {
     fn send(&mut self, from: Node, to: Node, packet: Packet, delay: u64) {
         let arrivals = self
             .network
-            .carry(self.now, from, to, &packet, &mut self.chance);
+            .delivery_delays(self.now, from, to, &packet, &mut self.rng);
         self.counts.messages += 1;
         self.counts.lost += u64::from(arrivals[0].is_none());
         if let (Node::Replica(from), Node::Replica(to), Packet::Raft { is_snapshot, .. }) =
@@ -49,11 +49,11 @@ impl World {
                 self.counts.snapshots_sent += 1;
                 let arrived = arrivals[0].is_some();
                 let time = self.now + delay + arrivals[0].unwrap_or(50) + 5;
-                self.at(time, Event::SnapshotEnded { from, to, arrived });
-            } else if arrivals[0].is_none() && self.chance.per_mille(500) {
+                self.at(time, Event::SnapshotFinished { from, to, arrived });
+            } else if arrivals[0].is_none() && self.rng.per_mille(500) {
                 self.at(self.now + delay + 5, Event::Unreachable { from, to });
-                if self.chance.per_mille(50) {
-                    self.counts.rumours += 1;
+                if self.rng.per_mille(50) {
+                    self.counts.false_exit_reports += 1;
                     self.at(self.now + delay + 6, Event::Gone { from, to });
                 }
             }

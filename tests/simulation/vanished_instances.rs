@@ -15,13 +15,13 @@ use crate::world::{SERVICES, World};
 
 /// How long a caller keeps a dropped instance, in milliseconds. The value is that of
 /// `trimtab_client`.
-const HELD_FOR: u64 = 60_000;
+const RETENTION_TIME: u64 = 60_000;
 
 /// Instances that a view dropped, by id.
-pub(crate) type Missed = BTreeMap<String, Holding>;
+pub(crate) type RetainedInstances = BTreeMap<String, RetainedInstance>;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Holding {
+pub(crate) struct RetainedInstance {
     pub(crate) group: GroupName,
     pub(crate) address: String,
     pub(crate) capacity: u32,
@@ -65,8 +65,8 @@ fn is_verified(caller: &Caller, service: usize, address: &str) -> bool {
 }
 
 /// Removes the instances that the caller no longer keeps, by this view and these connections.
-pub(crate) fn still_held(
-    held: &mut Missed,
+pub(crate) fn prune_retained(
+    held: &mut RetainedInstances,
     view: Option<&ServiceView>,
     caller: &Caller,
     service: usize,
@@ -83,7 +83,7 @@ pub(crate) fn still_held(
 impl World {
     /// The instances that the next view of a caller drops, and that the caller keeps. `None`: the
     /// caller keeps no instance that any view dropped.
-    pub(crate) fn missed(&self, number: usize, service: usize) -> Option<Missed> {
+    pub(crate) fn missed(&self, number: usize, service: usize) -> Option<RetainedInstances> {
         let caller = &self.callers[number];
         let name = ServiceName::parse(SERVICES[service]).expect("a name");
         let used = caller.core.used(SERVICES[service]);
@@ -101,11 +101,11 @@ impl World {
             .filter(|instance| is_in_use(next, instance.group()))
             .filter(|instance| is_verified(caller, service, instance.address().as_str()));
         let missed = dropped.map(|instance| {
-            let holding = Holding {
+            let holding = RetainedInstance {
                 group: instance.group().clone(),
                 address: instance.address().to_string(),
                 capacity: instance.capacity(),
-                until: self.now + HELD_FOR,
+                until: self.now + RETENTION_TIME,
             };
             (instance.id().to_string(), holding)
         });

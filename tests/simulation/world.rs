@@ -9,21 +9,21 @@ use trimtab_server::instances::lease::LeaseSettings;
 use trimtab_server::raft::membership::Member;
 
 use crate::callers::{Caller, CallerAction};
-use crate::chance::Chance;
 use crate::counts::Counts;
 use crate::faults::{BLOCKED_DISKS, CRASHES, LOST_DISKS, MEMBERS, PAUSES, ROLLING, SLOW_DISKS};
 use crate::fleet::Instance;
-use crate::history::{Model, Routes, Told};
+use crate::history::{Model, ObservedRoute, Routes};
 use crate::host::{Host, Setup};
-use crate::ledger::{Heard, Ledger};
-use crate::lost_registry::Former;
+use crate::ledger::{KeepaliveLog, Ledger};
+use crate::lost_registry::LostRegistry;
 use crate::machines::ReplicaMachine;
 use crate::network::Network;
 use crate::operator::Operator;
-use crate::packet::{Answer, Call, Flow, Node, Outbox, Packet, Reply, Request};
-use crate::planted::Planted;
+use crate::packet::{Call, Node, Outbox, Packet, Reply, Request, Response, StreamMessage};
+use crate::planted::PlantedBug;
+use crate::rng::SimRng;
 use crate::rolling::Rolling;
-use crate::scripts::{Script, what_it_asks};
+use crate::scripts::{Script, format_route};
 use crate::streams::Stream;
 use crate::trace::Trace;
 use trimtab_server::raft::transport::Report;
@@ -37,7 +37,7 @@ pub(crate) const GROUPS: [&str; 3] = ["v1", "v2", "v3"];
 /// The minimum and the maximum number of instances of a group.
 const INSTANCES: (u64, u64) = (3, 5);
 /// How many of a thousand instances run on the machine of the previous one.
-const BESIDE_ANOTHER: u64 = 250;
+const COLOCATED_PER_MILLE: u64 = 250;
 const SCRIPTS: usize = 3;
 const CALLERS: usize = 3;
 /// One of so many seeds has rollouts.
@@ -59,7 +59,7 @@ pub(crate) enum Event {
         to: Node,
         packet: Packet,
     },
-    SnapshotEnded {
+    SnapshotFinished {
         from: u64,
         to: u64,
         arrived: bool,
@@ -83,10 +83,10 @@ pub(crate) enum Event {
         replica: u64,
     },
     /// A message on a watch stream, up to the replica or down to the caller.
-    Flow {
+    StreamMessage {
         stream: u64,
         up: bool,
-        flow: Box<Flow>,
+        flow: Box<StreamMessage>,
     },
     Ping {
         stream: u64,
@@ -108,8 +108,8 @@ pub(crate) enum Event {
 pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) moment: u64,
-    agenda: BTreeMap<(u64, u64), Event>,
-    pub(crate) chance: Chance,
+    event_queue: BTreeMap<(u64, u64), Event>,
+    pub(crate) rng: SimRng,
     pub(crate) setup: Setup,
     pub(crate) machines: Vec<ReplicaMachine>,
     pub(crate) network: Network,
@@ -119,7 +119,7 @@ pub(crate) struct World {
     pub(crate) streams: Vec<Stream>,
     trace: Trace,
     pub(crate) ledger: Ledger,
-    pub(crate) heard: Heard,
+    pub(crate) keepalives: KeepaliveLog,
     pub(crate) counts: Counts,
     /// The kinds of failures in this run, one bit for each.
     pub(crate) kinds: u64,
@@ -141,53 +141,60 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates the world of a seed. `sought` is the bug whose size of cluster and kinds of failures
+    /// Creates the world of a seed. `target_bug` is the bug whose size of cluster and kinds of failures
     /// it gets. Only `planted` is in its code.
-    pub(crate) fn new(seed: u64, sought: Option<Planted>, planted: Option<Planted>) -> Self {
-        let mut chance = Chance::new(seed);
-        let replicas = match sought {
+    pub(crate) fn new(
+        seed: u64,
+        target_bug: Option<PlantedBug>,
+        planted: Option<PlantedBug>,
+    ) -> Self {
+        let mut rng = SimRng::new(seed);
+        let replicas = match target_bug {
             // In a cluster, another replica leads after a long pause.
-            Some(Planted::PausesCount) => 1,
-            _ => [3, 3, 3, 3, 3, 3, 1, 5][chance.index(8)],
+            Some(PlantedBug::PausesCount) => 1,
+            _ => [3, 3, 3, 3, 3, 3, 1, 5][rng.index(8)],
         };
         let member = |id: u64| Member {
             address: format!("127.0.0.{id}:1"),
             disk_id: 10 + id,
         };
-        let founders: BTreeMap<u64, Member> = (1..=replicas).map(|id| (id, member(id))).collect();
+        let initial_members: BTreeMap<u64, Member> =
+            (1..=replicas).map(|id| (id, member(id))).collect();
         let setup = Setup {
             seed,
-            founders,
-            snapshot_count: chance.between(5, 60),
-            trailing_entries: chance.between(0, 12),
+            initial_members,
+            snapshot_count: rng.between(5, 60),
+            trailing_entries: rng.between(0, 12),
             leases: LeaseSettings {
-                mass_expiry_hold: Duration::from_millis(chance.between(2_000, 6_000)),
+                mass_expiry_hold: Duration::from_millis(rng.between(2_000, 6_000)),
                 // Simulated instances are not asked for an early keepalive.
                 address_grace: Duration::from_secs(600),
                 ..LeaseSettings::default()
             },
             planted,
         };
-        let has_rollouts =
-            sought.map_or(seed.is_multiple_of(ROLLOUTS_EVERY), Planted::needs_rollouts);
+        let has_rollouts = target_bug.map_or(
+            seed.is_multiple_of(ROLLOUTS_EVERY),
+            PlantedBug::needs_rollouts,
+        );
         // Some planted bugs show only with certain failures. All runs that search for them have
         // these failures.
-        let always = match sought {
-            Some(Planted::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
-            Some(Planted::DarkGroupsUnused) => 1 << ROLLING,
-            Some(Planted::PausesCount) => 1 << PAUSES,
-            Some(Planted::BlockedDiskUnnoticed) => 1 << SLOW_DISKS | 1 << BLOCKED_DISKS,
+        let always = match target_bug {
+            Some(PlantedBug::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
+            Some(PlantedBug::DarkGroupsUnused) => 1 << ROLLING,
+            Some(PlantedBug::PausesCount) => 1 << PAUSES,
+            Some(PlantedBug::BlockedDiskUnnoticed) => 1 << SLOW_DISKS | 1 << BLOCKED_DISKS,
             _ if has_rollouts => 1 << CRASHES,
             _ => 0,
         };
         // The longest pause of scripts between two requests, in milliseconds.
-        let rest = [0, 0, 1_500, 5_000][chance.index(4)];
+        let rest = [0, 0, 1_500, 5_000][rng.index(4)];
         let services = SERVICES.map(|name| ServiceName::parse(name).expect("a name"));
-        let machines = (1..=replicas).map(|id| ReplicaMachine::new(id, &mut chance));
+        let machines = (1..=replicas).map(|id| ReplicaMachine::new(id, &mut rng));
         let mut world = Self {
             now: 0,
             moment: 0,
-            agenda: BTreeMap::new(),
+            event_queue: BTreeMap::new(),
             machines: machines.collect(),
             network: Network::default(),
             fleet: Vec::new(),
@@ -195,24 +202,25 @@ impl World {
                 .map(|number| Script::new(number, replicas, &services, rest))
                 .collect(),
             callers: (0..CALLERS)
-                .map(|number| Caller::new(number, 0, replicas, &mut chance))
+                .map(|number| Caller::new(number, 0, replicas, &mut rng))
                 .collect(),
             streams: Vec::new(),
             trace: Trace::default(),
             ledger: Ledger::new(),
-            heard: Heard::default(),
+            keepalives: KeepaliveLog::default(),
             counts: Counts::default(),
-            kinds: chance.number() | always,
+            kinds: rng.number() | always,
             healed: true,
             flipped: None,
             operator: Operator::default(),
             rolling: Rolling::default(),
             has_rollouts,
             are_rollouts_over: false,
-            is_busy: chance.per_mille(100),
-            replaces_lost: chance.per_mille(250) || sought.is_some_and(Planted::needs_a_loss),
+            is_busy: rng.per_mille(100),
+            replaces_lost: rng.per_mille(250)
+                || target_bug.is_some_and(PlantedBug::needs_lost_registry),
             setup,
-            chance,
+            rng,
         };
         world.populate(replicas);
         world
@@ -221,8 +229,8 @@ impl World {
     fn populate(&mut self, replicas: u64) {
         for service in SERVICES {
             for (age, group) in GROUPS.iter().enumerate() {
-                let mut born = 0;
-                let count = self.chance.between(INSTANCES.0, INSTANCES.1);
+                let mut starts_at = 0;
+                let count = self.rng.between(INSTANCES.0, INSTANCES.1);
                 // A rollout needs a canary that is as large as its control.
                 let count = if self.has_rollouts {
                     INSTANCES.0
@@ -231,26 +239,26 @@ impl World {
                 };
                 for place in 0..count {
                     let number = self.fleet.len();
-                    let beside = place > 0 && self.chance.per_mille(BESIDE_ANOTHER);
-                    let instance = if beside {
-                        self.fleet[number - 1].beside(number, replicas, &mut self.chance)
+                    let colocated = place > 0 && self.rng.per_mille(COLOCATED_PER_MILLE);
+                    let instance = if colocated {
+                        self.fleet[number - 1].colocated(number, replicas, &mut self.rng)
                     } else {
-                        born = match age {
-                            _ if self.replaces_lost => self.chance.between(0, 500),
-                            0 => self.chance.between(0, 500),
-                            _ if self.has_rollouts => self.chance.between(2_000, 3_000),
-                            _ => self.chance.between(2_000, 12_000 * age as u64),
+                        starts_at = match age {
+                            _ if self.replaces_lost => self.rng.between(0, 500),
+                            0 => self.rng.between(0, 500),
+                            _ if self.has_rollouts => self.rng.between(2_000, 3_000),
+                            _ => self.rng.between(2_000, 12_000 * age as u64),
                         };
                         let names = (service, *group);
-                        Instance::new(number, names, replicas, &mut self.chance)
+                        Instance::new(number, names, replicas, &mut self.rng)
                     };
-                    self.enlist(born, instance);
+                    self.add_instance(starts_at, instance);
                 }
             }
         }
         if self.replaces_lost {
-            let former = Former::of(&self.fleet);
-            if self.setup.planted != Some(Planted::RouteNotReported) {
+            let former = LostRegistry::new(&self.fleet);
+            if self.setup.planted != Some(PlantedBug::RouteNotReported) {
                 for instance in &mut self.fleet {
                     instance.known_route = former.known_route(&instance.service);
                 }
@@ -262,15 +270,15 @@ impl World {
         }
     }
 
-    /// Adds an instance whose process starts at `born`.
-    pub(crate) fn enlist(&mut self, born: u64, mut instance: Instance) {
-        if self.setup.planted == Some(Planted::SharedProcessId) {
+    /// Adds an instance whose process starts at `starts_at`.
+    pub(crate) fn add_instance(&mut self, starts_at: u64, mut instance: Instance) {
+        if self.setup.planted == Some(PlantedBug::SharedProcessId) {
             instance.process_id = 1;
         }
         if self.has_rollouts {
             instance.capacity = 100;
         }
-        self.at(born, Event::Actor(instance.node()));
+        self.at(starts_at, Event::Actor(instance.node()));
         self.fleet.push(instance);
     }
 
@@ -284,28 +292,31 @@ impl World {
 
     pub(crate) fn at(&mut self, time: u64, event: Event) {
         self.moment += 1;
-        self.agenda.insert((time, self.moment), event);
+        self.event_queue.insert((time, self.moment), event);
     }
 
     /// Starts the scripts and the callers. Returns the model of the routes at this time.
     pub(crate) fn begin(&mut self) -> Model {
-        self.begin_operating();
+        self.start_operator();
         if self.has_rollouts {
             self.scripts.clear();
-            self.begin_rollouts();
+            self.start_rollouts();
         }
         for number in 0..self.scripts.len() {
             self.at(self.now, Event::Actor(Node::Script(number)));
         }
         for number in 0..self.callers.len() {
             self.start_caller(number);
-            self.remember_former(number);
+            self.seed_lost_views(number);
         }
         let routes: Routes = (self.ledger.registry().services())
             .filter_map(|service| {
                 let revision = service.route_revision().0;
-                let route = what_it_asks(service.route()?);
-                Some((service.name().to_string(), Told { revision, route }))
+                let route = format_route(service.route()?);
+                Some((
+                    service.name().to_string(),
+                    ObservedRoute { revision, route },
+                ))
             })
             .collect();
         Model::new(&routes)
@@ -317,7 +328,7 @@ impl World {
 
     /// Runs all events that are due until `end`.
     pub(crate) fn run_until(&mut self, end: u64) -> Result<(), String> {
-        while let Some(next) = self.agenda.first_entry() {
+        while let Some(next) = self.event_queue.first_entry() {
             if next.key().0 > end {
                 break;
             }
@@ -325,8 +336,8 @@ impl World {
             self.now = time;
             self.moment += 1;
             self.counts.events += 1;
-            self.trace.note(self.now, &event);
-            self.happen(event)
+            self.trace.record(self.now, &event);
+            self.handle_event(event)
                 .map_err(|reason| format!("at {} ms: {reason}", self.now))?;
         }
         self.now = end;
@@ -337,18 +348,18 @@ impl World {
     /// a new process gets nothing that was sent before its start.
     pub(crate) fn drop_packets_to(&mut self, replica: u64) {
         let node = Node::Replica(replica);
-        self.agenda
+        self.event_queue
             .retain(|_, event| !matches!(event, Event::Arrive { to, .. } if *to == node));
     }
 
     /// The checksum of all events.
-    pub(crate) fn traced(&self) -> u64 {
+    pub(crate) fn trace_checksum(&self) -> u64 {
         self.trace.sum()
     }
 
-    pub(crate) fn happen(&mut self, event: Event) -> Result<(), String> {
+    pub(crate) fn handle_event(&mut self, event: Event) -> Result<(), String> {
         if let Some(replica) = self.paused(&event) {
-            self.note_heard(&event);
+            self.record_keepalive(&event);
             self.machines[replica].inbox.push(event);
             return Ok(());
         }
@@ -357,34 +368,36 @@ impl World {
             Event::CheckLeases { replica, life } => self.check_leases(replica, life),
             Event::Arrive { to, from, packet } => {
                 let event = Event::Arrive { to, from, packet };
-                self.note_heard(&event);
+                self.record_keepalive(&event);
                 let Event::Arrive { packet, .. } = event else {
                     return Ok(());
                 };
                 self.arrive(to, packet)
             }
-            Event::SnapshotEnded { from, to, arrived } => {
-                let report = Report::SnapshotEnded { peer: to, arrived };
+            Event::SnapshotFinished { from, to, arrived } => {
+                let report = Report::SnapshotFinished { peer: to, arrived };
                 self.with_host(from, |host| host.report(report))
             }
             Event::Unreachable { from, to } => {
                 self.with_host(from, |host| host.report(Report::Unreachable(to)))
             }
             Event::Gone { from, to } => {
-                self.with_host(from, |host| host.report(Report::ProcessEnded(to)))
+                self.with_host(from, |host| host.report(Report::ProcessExited(to)))
             }
-            Event::Flow { stream, up, flow } => self.flowed(stream, up, *flow),
+            Event::StreamMessage { stream, up, flow } => {
+                self.deliver_stream_message(stream, up, *flow)
+            }
             Event::Ping { stream } => {
                 self.ping(stream);
                 Ok(())
             }
-            Event::Caller(number, life, action) => self.caller_does(number, life, action),
+            Event::Caller(number, life, action) => self.handle_caller_action(number, life, action),
             Event::Resume { replica } => self.resume(replica),
             Event::Restart { replica } => self.restart(replica),
             Event::Repaired { replica } => {
                 let machine = &self.machines[replica as usize - 1];
                 if machine.bad_until <= self.now {
-                    machine.disk.repair();
+                    machine.disk.heal();
                 }
                 Ok(())
             }
@@ -417,10 +430,10 @@ impl World {
                 to: Node::Replica(replica),
                 ..
             } => *replica,
-            Event::SnapshotEnded { from, .. }
+            Event::SnapshotFinished { from, .. }
             | Event::Unreachable { from, .. }
             | Event::Gone { from, .. } => *from,
-            Event::Flow {
+            Event::StreamMessage {
                 stream, up: true, ..
             } => self.streams[*stream as usize].replica,
             _ => return None,
@@ -433,7 +446,7 @@ impl World {
 
     /// Records a keepalive that reached the current leader. It counts from now on, even if the
     /// leader is paused.
-    pub(crate) fn note_heard(&mut self, event: &Event) {
+    pub(crate) fn record_keepalive(&mut self, event: &Event) {
         let Event::Arrive {
             to: Node::Replica(to),
             packet:
@@ -446,19 +459,19 @@ impl World {
         else {
             return;
         };
-        if self.leader_in_office() == Some(*to) {
-            self.heard.renewed(self.now, key, &self.ledger);
+        if self.current_leader() == Some(*to) {
+            self.keepalives.renewed(self.now, key, &self.ledger);
         }
     }
 
     /// The current leader: the one with the latest term, if several replicas believe that they
     /// lead.
-    pub(crate) fn leader_in_office(&self) -> Option<u64> {
+    pub(crate) fn current_leader(&self) -> Option<u64> {
         let hosts = self
             .machines
             .iter()
             .filter_map(|machine| machine.host.as_ref());
-        let leaders = hosts.filter(|host| host.leads());
+        let leaders = hosts.filter(|host| host.is_leader());
         leaders
             .max_by_key(|host| host.replica().term())
             .map(Host::id)
@@ -468,25 +481,27 @@ impl World {
         let mut out = Outbox::default();
         match (to, packet) {
             (Node::Replica(replica), packet) => {
-                if let Some((asker, refusal)) = self.refusal(replica, &packet) {
-                    self.carry_to(to, asker, refusal);
+                if let Some((sender, connection_refused)) =
+                    self.connection_refused(replica, &packet)
+                {
+                    self.send_now(to, sender, connection_refused);
                 }
                 return self.with_host(replica, |host| host.take(packet));
             }
-            (Node::Instance(number), Packet::Answer(answer)) => {
+            (Node::Instance(number), Packet::Response(response)) => {
                 let instance = &mut self.fleet[number];
-                if let Reply::Decided { index, .. } = answer.reply
-                    && instance.awaits(answer.id)
-                    && index <= instance.asked_after
+                if let Reply::Decided { index, .. } = response.reply
+                    && instance.awaits(response.id)
+                    && index <= instance.requested_after
                 {
                     return Err(format!(
                         "instance {number} asked when the outcome of entry {} was known, and was \
                          told that it was done at {index}",
-                        instance.asked_after
+                        instance.requested_after
                     ));
                 }
-                let is_lost = matches!(answer.reply, Reply::Renewed { lost: true, .. });
-                if is_lost && instance.awaits(answer.id) {
+                let is_lost = matches!(response.reply, Reply::Renewed { lost: true, .. });
+                if is_lost && instance.awaits(response.id) {
                     let held = instance.lease.as_ref().is_some_and(|key| {
                         let service = self.ledger.registry().service(&key.service);
                         let holder = service.and_then(|service| service.instance(&key.instance));
@@ -499,17 +514,19 @@ impl World {
                         ));
                     }
                 }
-                if instance.awaits(answer.id) {
-                    instance.answered(self.now, answer);
-                    self.tell_company(number);
+                if instance.awaits(response.id) {
+                    instance.on_response(self.now, response);
+                    self.notify_batch(number);
                 }
-                self.notice_an_end(number);
+                self.detect_instance_exit(number);
             }
-            (Node::Operator, Packet::Answer(answer)) => return self.operator_told(answer),
-            (Node::Script(number), Packet::Answer(answer)) => {
-                self.check_complete(number, &answer)?;
+            (Node::Operator, Packet::Response(response)) => {
+                return self.on_operator_response(response);
+            }
+            (Node::Script(number), Packet::Response(response)) => {
+                self.check_complete(number, &response)?;
                 let script = &mut self.scripts[number];
-                script.answered(self.now, self.moment, answer, &mut self.chance, &mut out);
+                script.on_response(self.now, self.moment, response, &mut self.rng, &mut out);
             }
             _ => {}
         }
@@ -518,14 +535,14 @@ impl World {
     }
 
     /// The answer of a machine on which no process runs, and its receiver.
-    fn refusal(&self, replica: u64, packet: &Packet) -> Option<(Node, Packet)> {
+    fn connection_refused(&self, replica: u64, packet: &Packet) -> Option<(Node, Packet)> {
         let is_off = self.machines[replica as usize - 1].host.is_none();
         match packet {
             Packet::Call(Call { id, path, .. }) if is_off => match path[..] {
-                [asker @ (Node::Instance(_) | Node::Operator)] => {
+                [sender @ (Node::Instance(_) | Node::Operator)] => {
                     let (path, reply) = (Vec::new(), Reply::NotDone);
                     let id = *id;
-                    Some((asker, Packet::Answer(Answer { id, path, reply })))
+                    Some((sender, Packet::Response(Response { id, path, reply })))
                 }
                 _ => None,
             },
@@ -538,13 +555,13 @@ impl World {
         match node {
             Node::Instance(number) => {
                 self.fleet[number].read_revision = self.ledger.registry().applied().revision();
-                self.gather_company(number);
-                self.fleet[number].wake(self.now, &mut self.chance, &mut out);
-                self.notice_an_end(number);
+                self.build_batch(number);
+                self.fleet[number].wake(self.now, &mut self.rng, &mut out);
+                self.detect_instance_exit(number);
             }
             Node::Script(number) => {
                 let script = &mut self.scripts[number];
-                script.wake(self.now, self.moment, &mut self.chance, &mut out);
+                script.wake(self.now, self.moment, &mut self.rng, &mut out);
             }
             Node::Replica(_) | Node::Caller(_) | Node::Operator => {}
         }
@@ -553,10 +570,10 @@ impl World {
     }
 
     /// Tells the callers if the process of an instance has ended, once.
-    pub(crate) fn notice_an_end(&mut self, number: usize) {
+    pub(crate) fn detect_instance_exit(&mut self, number: usize) {
         let instance = &mut self.fleet[number];
         if instance.is_dead() && !std::mem::replace(&mut instance.is_noticed, true) {
-            self.instance_ended(number);
+            self.on_instance_exit(number);
         }
     }
 }

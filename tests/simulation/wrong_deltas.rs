@@ -4,31 +4,31 @@ use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_proto::v1::watch_response::Kind as Said;
 use trimtab_proto::v1::{ViewDelta, ViewUpdate, WatchResponse};
 
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 use crate::world::World;
 
 /// The number of altered deltas per thousand. Streams lose and change nothing. Without altered
 /// deltas, no caller would have to ask for the whole view.
-const MISFITS_PER_MILLE: u64 = 20;
+const CORRUPT_DELTAS_PER_MILLE: u64 = 20;
 
 impl World {
     /// Alters some deltas. The caller must notice it, and ask for the whole view.
-    pub(crate) fn misfit(&mut self, number: usize, said: &mut WatchResponse) {
-        let Some(Said::Delta(delta)) = &mut said.kind else {
+    pub(crate) fn maybe_corrupt_delta(&mut self, number: usize, response: &mut WatchResponse) {
+        let Some(Said::Delta(delta)) = &mut response.kind else {
             return;
         };
-        let is_misfit = self.chance.per_mille(MISFITS_PER_MILLE);
-        self.counts.misfits += u64::from(is_misfit);
-        match (self.setup.planted, is_misfit) {
+        let should_corrupt = self.rng.per_mille(CORRUPT_DELTAS_PER_MILLE);
+        self.counts.corrupted_deltas += u64::from(should_corrupt);
+        match (self.setup.planted, should_corrupt) {
             // This delta is lost, and the caller applies the later ones all the same.
-            (Some(Planted::DeltaOnWrongBase), true) => said.kind = None,
-            (Some(Planted::DeltaOnWrongBase), false) => {
+            (Some(PlantedBug::DeltaOnWrongBase), true) => response.kind = None,
+            (Some(PlantedBug::DeltaOnWrongBase), false) => {
                 if let Some(view) = self.callers[number].core.received_view(&delta.service) {
-                    said.kind = Some(Said::View(apply_unchecked(view, delta)));
+                    response.kind = Some(Said::View(apply_unchecked(view, delta)));
                 }
             }
             (_, false) => {}
-            (_, true) => match self.chance.index(4) {
+            (_, true) => match self.rng.index(4) {
                 0 => delta.from_revision += 1,
                 1 => delta.digest ^= 1,
                 2 => delta.statuses.clear(),

@@ -21,7 +21,7 @@ pub struct Certificates {
 impl Default for Certificates {
     fn default() -> Self {
         let authority = Authority::new().expect("a CA");
-        Self::of_authority(authority)
+        Self::from_authority(authority)
     }
 }
 
@@ -32,10 +32,10 @@ impl Certificates {
     /// When the disk is full.
     #[must_use]
     pub fn with_same_ca(&self) -> Self {
-        Self::of_authority(Authority::read(&self.directory().join("ca")).expect("a CA"))
+        Self::from_authority(Authority::read(&self.directory().join("ca")).expect("a CA"))
     }
 
-    fn of_authority(authority: Authority) -> Self {
+    fn from_authority(authority: Authority) -> Self {
         let directory = TempDir::new().expect("a temporary directory");
         let written = authority.write(&directory.path().join("ca"));
         written.expect("written");
@@ -56,7 +56,7 @@ impl Certificates {
     ///
     /// # Panics
     /// When `role` is not a role, or the disk is full.
-    pub fn of(&self, role: &str) -> PathBuf {
+    pub fn dir_for(&self, role: &str) -> PathBuf {
         let directory = self.directory().join(role.replace('/', "-"));
         if !directory.exists() {
             let day = Duration::from_secs(86_400);
@@ -82,7 +82,7 @@ impl Certificates {
     /// When the disk is full.
     pub fn trust(directory: &Path, certificates: &[&Certificates]) {
         let ca = |certificates: &&Certificates| {
-            fs::read_to_string(certificates.of("reader").join(CA_FILE))
+            fs::read_to_string(certificates.dir_for("reader").join(CA_FILE))
         };
         let cas: Result<String, _> = certificates.iter().map(ca).collect();
         fs::write(directory.join("new"), cas.expect("read")).expect("written");
@@ -92,8 +92,8 @@ impl Certificates {
     /// Returns the credentials of a role.
     ///
     /// # Panics
-    /// As [`Certificates::of`].
+    /// As [`Certificates::dir_for`].
     pub fn credentials(&self, role: &str) -> Credentials {
-        Credentials::load(&self.of(role), GRACE_MAX).expect("valid files")
+        Credentials::load(&self.dir_for(role), GRACE_MAX).expect("valid files")
     }
 }

@@ -14,7 +14,7 @@ pub enum Verdict {
     /// An order of the operations exists that explains all answers.
     Linearizable,
     /// No such order exists.
-    Impossible,
+    NotLinearizable,
     /// The search reached the maximum number of steps.
     Undecided,
 }
@@ -50,7 +50,7 @@ pub fn check(start: &Model, operations: &[Operation]) -> Verdict {
             }
         }
     }
-    Verdict::Impossible
+    Verdict::NotLinearizable
 }
 
 struct Search<'a> {
@@ -63,7 +63,7 @@ impl Search<'_> {
     fn is_complete(&self, done: &[u64]) -> bool {
         let answered = self.operations.iter().enumerate();
         answered
-            .filter(|(_, operation)| operation.answer.is_some())
+            .filter(|(_, operation)| operation.response.is_some())
             .all(|(at, _)| is_done(done, at))
     }
 
@@ -95,7 +95,7 @@ impl Search<'_> {
         let newer = |(other, newer): (usize, &Operation)| {
             is_done(done, other) && newer.called > lost.started && newer.supersedes(lost)
         };
-        lost.answer.is_none() && self.operations.iter().enumerate().any(newer)
+        lost.response.is_none() && self.operations.iter().enumerate().any(newer)
     }
 }
 
@@ -106,11 +106,11 @@ fn is_done(done: &[u64], at: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Answered, Ask, Routes, Told};
+    use crate::history::{ObservedRoute, RouteRequest, RouteResponse, Routes};
 
     fn routes(revision: u64, route: &str) -> Routes {
         let route = route.to_owned();
-        Routes::from([("s".to_owned(), Told { revision, route })])
+        Routes::from([("s".to_owned(), ObservedRoute { revision, route })])
     }
 
     fn read(called: u64, returned: u64, revision: u64, route: &str) -> Operation {
@@ -118,18 +118,19 @@ mod tests {
             called,
             started: called,
             returned: Some(returned),
-            ask: Ask::Read(vec!["s".to_owned()]),
-            answer: Some(Answered::Read(routes(revision, route))),
+            request: RouteRequest::Read(vec!["s".to_owned()]),
+            response: Some(RouteResponse::Read(routes(revision, route))),
         }
     }
 
-    fn shift(called: u64, expected: u64, to: &str, answer: Option<(u64, u64)>) -> Operation {
+    fn shift(called: u64, expected: u64, to: &str, response: Option<(u64, u64)>) -> Operation {
         Operation {
             called,
             started: called,
-            returned: answer.map(|(returned, _)| returned),
-            ask: Ask::Shift(vec![("s".to_owned(), Some(expected), to.to_owned())]),
-            answer: answer.map(|(_, revision)| Answered::Changed(revision, routes(revision, to))),
+            returned: response.map(|(returned, _)| returned),
+            request: RouteRequest::Shift(vec![("s".to_owned(), Some(expected), to.to_owned())]),
+            response: response
+                .map(|(_, revision)| RouteResponse::Changed(revision, routes(revision, to))),
         }
     }
 
@@ -146,7 +147,7 @@ mod tests {
         );
         assert_eq!(
             verdict(&[wrote.clone(), read(3, 4, 5, "a")]),
-            Verdict::Impossible
+            Verdict::NotLinearizable
         );
         // During the write, a read may return the old or the new route. After a read has returned
         // the new route, no read may return the old one.
@@ -156,7 +157,7 @@ mod tests {
             Verdict::Linearizable
         );
         let back = [slow, read(2, 3, 9, "b"), read(4, 5, 5, "a")];
-        assert_eq!(verdict(&back), Verdict::Impossible);
+        assert_eq!(verdict(&back), Verdict::NotLinearizable);
     }
 
     #[test]
@@ -173,7 +174,7 @@ mod tests {
         let both = [lost.clone(), read(2, 3, 5, "a"), read(4, 5, 7, "b")];
         assert_eq!(verdict(&both), Verdict::Linearizable);
         let undone = [lost, read(2, 3, 7, "b"), read(4, 5, 5, "a")];
-        assert_eq!(verdict(&undone), Verdict::Impossible);
+        assert_eq!(verdict(&undone), Verdict::NotLinearizable);
     }
 
     #[test]
@@ -182,14 +183,14 @@ mod tests {
             called,
             started: called,
             returned,
-            ask: Ask::Shift(vec![("s".to_owned(), None, to.to_owned())]),
-            answer: returned.map(|at| Answered::Changed(at + 5, routes(at + 5, to))),
+            request: RouteRequest::Shift(vec![("s".to_owned(), None, to.to_owned())]),
+            response: returned.map(|at| RouteResponse::Changed(at + 5, routes(at + 5, to))),
         };
         let (lost, later) = (any(1, "b", None), any(3, "c", Some(4)));
         let before = [lost.clone(), later.clone(), read(5, 6, 9, "c")];
         assert_eq!(verdict(&before), Verdict::Linearizable);
         let after = [lost, later, read(5, 6, 10, "b")];
-        assert_eq!(verdict(&after), Verdict::Impossible);
+        assert_eq!(verdict(&after), Verdict::NotLinearizable);
     }
 
     #[test]
@@ -198,6 +199,6 @@ mod tests {
             shift(1, 5, "b", Some((3, 8))),
             shift(2, 5, "c", Some((4, 9))),
         ];
-        assert_eq!(verdict(&both), Verdict::Impossible);
+        assert_eq!(verdict(&both), Verdict::NotLinearizable);
     }
 }

@@ -79,7 +79,7 @@ impl Cluster {
             async move { (id, Node::start(config).await.expect("the replica starts")) }
         });
         cluster.running = join_all(starting).await.into_iter().collect();
-        cluster.all_ready().await;
+        cluster.wait_until_all_ready().await;
         cluster
     }
 
@@ -141,7 +141,7 @@ impl Cluster {
     /// # Panics
     /// When the cluster refuses the replica, or the replica has no address ([`Cluster::reserve`]).
     pub async fn join(&mut self, id: u64) {
-        let config = self.joining(id);
+        let config = self.join_config(id);
         let starting = tokio::spawn(Node::start(config));
         let operator = self.operator();
         let address = self.address(id).to_string();
@@ -166,7 +166,7 @@ impl Cluster {
     }
 
     /// The configuration of a replica that joins the cluster.
-    pub fn joining(&self, id: u64) -> Config {
+    pub fn join_config(&self, id: u64) -> Config {
         let mut config = self.config(id);
         config.members.retain(|member, _| *member == id);
         let others = self.running.keys();
@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     /// The configuration of an initial member of the cluster.
-    pub fn founding(&self, id: u64) -> Config {
+    pub fn initial_member_config(&self, id: u64) -> Config {
         self.config(id)
     }
 
@@ -185,18 +185,18 @@ impl Cluster {
     ///
     /// # Panics
     /// When the replica does not run.
-    pub async fn ended(&mut self, id: u64) -> String {
+    pub async fn wait_for_exit(&mut self, id: u64) -> String {
         let node = self.running.remove(&id).expect("the replica runs");
-        let why = node.failed().await;
+        let reason = node.failed().await;
         node.shutdown().await;
-        why
+        reason
     }
 
     /// Starts a stopped replica from its directory, at its old address.
     ///
     /// # Panics
     /// When the replica cannot start.
-    pub async fn start_again(&mut self, id: u64) {
+    pub async fn restart(&mut self, id: u64) {
         // A process that another test is starting has a copy of the old listener until its `exec`.
         let is_closed = async || {
             TcpStream::connect(self.harness.addresses[&id])
@@ -215,7 +215,7 @@ impl Cluster {
     ///
     /// # Panics
     /// When a replica has failed.
-    pub async fn all_ready(&self) {
+    pub async fn wait_until_all_ready(&self) {
         for node in self.running.values() {
             node.ready().await.expect("the replica serves");
         }
@@ -228,7 +228,7 @@ impl Cluster {
 
     /// The addresses of all replicas, running or not, in the format of `--endpoints`.
     pub fn endpoints(&self) -> String {
-        self.harness.endpoints_of(self.harness.addresses.keys())
+        self.harness.endpoints_for(self.harness.addresses.keys())
     }
 
     /// The address of a replica.
@@ -241,7 +241,7 @@ impl Cluster {
     /// # Panics
     /// Never: the addresses are valid.
     pub fn operator(&self) -> AdminClient {
-        AdminClient::new(self.replicas(&self.endpoints())).with_deadline(DEADLINE)
+        AdminClient::new(self.replicas(&self.endpoints())).with_timeout(DEADLINE)
     }
 
     fn replicas(&self, endpoints: &str) -> Replicas {
@@ -267,8 +267,8 @@ impl Cluster {
     ///
     /// # Panics
     /// Never: the address is valid.
-    pub fn operator_of(&self, id: u64) -> AdminClient {
-        AdminClient::new(self.replicas(&self.address(id).to_string())).with_deadline(DEADLINE)
+    pub fn operator_for(&self, id: u64) -> AdminClient {
+        AdminClient::new(self.replicas(&self.address(id).to_string())).with_timeout(DEADLINE)
     }
 
     /// The address for xDS clients of a running replica. It changes with each start.
@@ -384,10 +384,10 @@ impl Cluster {
     /// # Panics
     /// When the replica does not answer.
     pub async fn status(&self, id: u64) -> Vec<ReplicaStatus> {
-        let answer = ClusterClient::new(self.channel(id))
+        let response = ClusterClient::new(self.channel(id))
             .status(StatusRequest {})
             .await;
-        answer
+        response
             .expect("the status of the cluster")
             .into_inner()
             .replicas
@@ -398,15 +398,15 @@ impl Cluster {
     /// # Panics
     /// When the cluster has no leader in time.
     pub async fn leader(&self) -> u64 {
-        let asked = *self.running.keys().next().expect("a running replica");
-        let leads = |status: &&ReplicaStatus| status.role() == ReplicaRole::Leader;
+        let request = *self.running.keys().next().expect("a running replica");
+        let is_leader = |status: &&ReplicaStatus| status.role() == ReplicaRole::Leader;
         let statuses = eventually(
             "a leader",
-            async || self.status(asked).await,
-            |statuses| statuses.iter().any(|status| leads(&status)),
+            async || self.status(request).await,
+            |statuses| statuses.iter().any(|status| is_leader(&status)),
         )
         .await;
-        let leader = statuses.iter().find(leads);
+        let leader = statuses.iter().find(is_leader);
         leader.map_or(0, |status| status.id)
     }
 }

@@ -121,19 +121,19 @@ impl Harness {
         Cluster::new(self.with_hosts()).await
     }
 
-    /// Starts the replicas as processes of `program`, and waits until all of them serve.
+    /// Starts the replicas as processes of `binary`, and waits until all of them serve.
     ///
     /// # Panics
     /// When a replica cannot start.
-    pub fn spawn(self, program: impl AsRef<Path>) -> Registry {
-        let mut registry = self.prepare(program);
+    pub fn spawn(self, binary: impl AsRef<Path>) -> Registry {
+        let mut registry = self.prepare(binary);
         registry.start(&registry.ids());
         registry
     }
 
     /// As [`Harness::spawn`], but the test starts each replica itself.
-    pub fn prepare(self, program: impl AsRef<Path>) -> Registry {
-        Registry::new(self.with_hosts(), program.as_ref())
+    pub fn prepare(self, binary: impl AsRef<Path>) -> Registry {
+        Registry::new(self.with_hosts(), binary.as_ref())
     }
 
     /// Adds the hosts of the replicas to the certificates, because some clients verify them.
@@ -152,7 +152,7 @@ impl Harness {
     }
 
     /// The addresses of these replicas, in the format of `--endpoints`.
-    pub(crate) fn endpoints_of<'a>(&self, ids: impl IntoIterator<Item = &'a u64>) -> String {
+    pub(crate) fn endpoints_for<'a>(&self, ids: impl IntoIterator<Item = &'a u64>) -> String {
         let addresses = ids.into_iter().map(|id| self.addresses[id].to_string());
         Vec::from_iter(addresses).join(",")
     }
@@ -169,7 +169,7 @@ impl Harness {
         let ports = self.ports.iter().filter(|((of, _), _)| *of == id);
         arguments.extend(ports.map(|((_, name), address)| format!("--{name}={address}")));
         if let Some(certificates) = &self.certificates {
-            let own = certificates.of(&format!("replica/{id}"));
+            let own = certificates.dir_for(&format!("replica/{id}"));
             arguments.push(format!("--tls={}", own.display()));
             arguments.push("--deployer-sources=deploying".to_owned());
         }

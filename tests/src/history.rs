@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Routes by service name, as a client recorded them.
-pub type Routes = BTreeMap<String, Told>;
+pub type Routes = BTreeMap<String, ObservedRoute>;
 
 /// A route in an answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct ObservedRoute {
     /// The revision at which the route took effect.
     pub revision: u64,
     /// The route as text. Equal routes must have equal texts.
@@ -18,7 +18,7 @@ pub struct Told {
 
 /// A request to read or change routes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Ask {
+pub enum RouteRequest {
     /// Read the routes of these services.
     Read(Vec<String>),
     /// Shift routes: for each service its name, the expected revision and the new route.
@@ -26,12 +26,12 @@ pub enum Ask {
     /// Undo the last change: the service and the expected revision.
     Undo(String, Option<u64>),
     /// Roll back a group: the service and the expected revision.
-    TakeBack(String, Option<u64>),
+    RollbackGroup(String, Option<u64>),
 }
 
 /// The answer to a request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Answered {
+pub enum RouteResponse {
     /// The routes that were read.
     Read(Routes),
     /// These routes changed, all at this revision.
@@ -46,7 +46,7 @@ pub enum Answered {
         current: u64,
     },
     /// Refused for a reason that is not part of the model, such as readiness or groups.
-    Refused,
+    Rejected,
 }
 
 /// One operation. Without an answer, it may have taken effect or not. It can take effect only after
@@ -61,9 +61,9 @@ pub struct Operation {
     /// The time of the answer.
     pub returned: Option<u64>,
     /// The request.
-    pub ask: Ask,
+    pub request: RouteRequest,
     /// The answer.
-    pub answer: Option<Answered>,
+    pub response: Option<RouteResponse>,
 }
 
 /// The revision of a route in the model.
@@ -93,20 +93,20 @@ impl Revision {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Modelled {
+struct ServiceModel {
     revision: Revision,
     /// All known routes, oldest first. The last one is the current route. An undo restores the one
     /// before it.
     routes: Vec<String>,
     /// Whether earlier routes are unknown. This is so after the rollback of a group, because the
     /// model has no groups.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Modelled {
+impl ServiceModel {
     /// Whether this can be the current route. If the current route is unknown, sets it.
     fn is(&mut self, route: &str) -> bool {
-        if self.is_cut && self.routes.is_empty() {
+        if self.is_truncated && self.routes.is_empty() {
             self.routes.push(route.to_owned());
         }
         self.routes.last().is_some_and(|last| last == route)
@@ -115,19 +115,19 @@ impl Modelled {
 
 /// A model of the registry that has only routes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Model(BTreeMap<String, Modelled>);
+pub struct Model(BTreeMap<String, ServiceModel>);
 
 impl Model {
     /// The state before the first operation.
     pub fn new(routes: &Routes) -> Self {
-        let modelled = |told: &Told| Modelled {
-            revision: Revision::Known(told.revision),
-            routes: vec![told.route.clone()],
-            is_cut: false,
+        let service_model = |reported: &ObservedRoute| ServiceModel {
+            revision: Revision::Known(reported.revision),
+            routes: vec![reported.route.clone()],
+            is_truncated: false,
         };
         let all = routes.iter();
         Self(
-            all.map(|(name, told)| (name.clone(), modelled(told)))
+            all.map(|(name, reported)| (name.clone(), service_model(reported)))
                 .collect(),
         )
     }
@@ -136,15 +136,15 @@ impl Model {
     /// An operation without an answer counts as successful.
     pub fn step(&self, operation: &Operation) -> Option<Model> {
         let mut next = self.clone();
-        match (&operation.ask, &operation.answer) {
-            (Ask::Read(_), Some(Answered::Read(routes))) => {
+        match (&operation.request, &operation.response) {
+            (RouteRequest::Read(_), Some(RouteResponse::Read(routes))) => {
                 for (name, told) in routes {
                     let service = next.0.get_mut(name)?;
                     service.revision = service.revision.is(told.revision)?;
                     service.is(&told.route).then_some(())?;
                 }
             }
-            (_, Some(Answered::Mismatch { service, current })) => {
+            (_, Some(RouteResponse::Mismatch { service, current })) => {
                 let expected = operation.expected(service)?;
                 (expected != *current).then_some(())?;
                 let service = next.0.get_mut(service)?;
@@ -152,20 +152,23 @@ impl Model {
             }
             // The registry checks the services one after another. For each service, it compares the
             // revision first.
-            (_, Some(Answered::Refused)) => {
+            (_, Some(RouteResponse::Rejected)) => {
                 let first = operation.services().first().copied()?;
                 next.expect(operation, first)?;
             }
-            (Ask::Shift(shifts), Some(Answered::Unchanged)) => {
+            (RouteRequest::Shift(shifts), Some(RouteResponse::Unchanged)) => {
                 next.expect_all(operation)?;
                 for (name, _, route) in shifts {
                     next.0.get_mut(name)?.is(route).then_some(())?;
                 }
             }
-            (Ask::Undo(..) | Ask::TakeBack(..), Some(Answered::Unchanged)) => {
+            (
+                RouteRequest::Undo(..) | RouteRequest::RollbackGroup(..),
+                Some(RouteResponse::Unchanged),
+            ) => {
                 next.expect_all(operation)?;
             }
-            (_, Some(Answered::Changed(revision, routes))) => {
+            (_, Some(RouteResponse::Changed(revision, routes))) => {
                 next.change(operation)?;
                 for (name, told) in routes {
                     let service = next.0.get_mut(name)?;
@@ -194,9 +197,9 @@ impl Model {
 
     fn change(&mut self, operation: &Operation) -> Option<()> {
         self.expect_all(operation)?;
-        match &operation.ask {
-            Ask::Read(_) => {}
-            Ask::Shift(shifts) => {
+        match &operation.request {
+            RouteRequest::Read(_) => {}
+            RouteRequest::Shift(shifts) => {
                 for (name, _, route) in shifts {
                     let service = self.0.get_mut(name)?;
                     if service.routes.last() != Some(route) {
@@ -205,16 +208,16 @@ impl Model {
                     }
                 }
             }
-            Ask::Undo(name, _) => {
+            RouteRequest::Undo(name, _) => {
                 let service = self.0.get_mut(name)?;
-                (service.is_cut || service.routes.len() > 1).then_some(())?;
+                (service.is_truncated || service.routes.len() > 1).then_some(())?;
                 service.routes.pop();
                 service.revision = Revision::After(service.revision.at_least());
             }
-            Ask::TakeBack(name, _) => {
+            RouteRequest::RollbackGroup(name, _) => {
                 let service = self.0.get_mut(name)?;
                 service.routes.clear();
-                service.is_cut = true;
+                service.is_truncated = true;
                 service.revision = Revision::After(service.revision.at_least());
             }
         }
@@ -226,20 +229,21 @@ impl Operation {
     /// Whether this operation prevents `other` after it took effect. It must change the same
     /// service, with another result.
     pub(crate) fn supersedes(&self, other: &Operation) -> bool {
-        let is_carried_out = matches!(
-            self.answer,
-            None | Some(Answered::Changed(..) | Answered::Unchanged)
+        let is_applied = matches!(
+            self.response,
+            None | Some(RouteResponse::Changed(..) | RouteResponse::Unchanged)
         );
         let services = other.services();
-        let is_newer = |name: &&String| services.contains(name) && !self.asks_the_same(other, name);
-        self.is_change() && is_carried_out && self.services().iter().any(is_newer)
+        let is_newer =
+            |name: &&String| services.contains(name) && !self.requests_same_change(other, name);
+        self.is_change() && is_applied && self.services().iter().any(is_newer)
     }
 
     /// Whether both operations request the same change of a service. Then either of them can be the
     /// last one.
-    fn asks_the_same(&self, other: &Operation, service: &str) -> bool {
-        match (&self.ask, &other.ask) {
-            (Ask::Shift(one), Ask::Shift(other)) => {
+    fn requests_same_change(&self, other: &Operation, service: &str) -> bool {
+        match (&self.request, &other.request) {
+            (RouteRequest::Shift(one), RouteRequest::Shift(other)) => {
                 let route = |all: &[(String, Option<u64>, String)]| {
                     let mut all = all.iter();
                     let found = all.find(|(name, ..)| name == service);
@@ -247,32 +251,32 @@ impl Operation {
                 };
                 route(one) == route(other)
             }
-            (Ask::TakeBack(..), Ask::TakeBack(..)) => true,
+            (RouteRequest::RollbackGroup(..), RouteRequest::RollbackGroup(..)) => true,
             _ => false,
         }
     }
 
     /// Whether the operation requests a change.
     pub fn is_change(&self) -> bool {
-        !matches!(self.ask, Ask::Read(_))
+        !matches!(self.request, RouteRequest::Read(_))
     }
 
     fn services(&self) -> Vec<&String> {
-        match &self.ask {
-            Ask::Read(names) => names.iter().collect(),
-            Ask::Shift(shifts) => shifts.iter().map(|(name, ..)| name).collect(),
-            Ask::Undo(name, _) | Ask::TakeBack(name, _) => vec![name],
+        match &self.request {
+            RouteRequest::Read(names) => names.iter().collect(),
+            RouteRequest::Shift(shifts) => shifts.iter().map(|(name, ..)| name).collect(),
+            RouteRequest::Undo(name, _) | RouteRequest::RollbackGroup(name, _) => vec![name],
         }
     }
 
     fn expected(&self, service: &str) -> Option<u64> {
-        match &self.ask {
-            Ask::Read(_) => None,
-            Ask::Shift(shifts) => {
-                let asked = shifts.iter().find(|(name, ..)| name == service);
-                asked.and_then(|(_, expected, _)| *expected)
+        match &self.request {
+            RouteRequest::Read(_) => None,
+            RouteRequest::Shift(shifts) => {
+                let request = shifts.iter().find(|(name, ..)| name == service);
+                request.and_then(|(_, expected, _)| *expected)
             }
-            Ask::Undo(_, expected) | Ask::TakeBack(_, expected) => *expected,
+            RouteRequest::Undo(_, expected) | RouteRequest::RollbackGroup(_, expected) => *expected,
         }
     }
 }

@@ -27,7 +27,7 @@ pub struct Instance {
 
 /// How an instance responds to calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Behaviour {
+pub enum Behavior {
     /// It responds immediately.
     #[default]
     Responds,
@@ -41,7 +41,7 @@ pub enum Behaviour {
 
 #[derive(Debug, Default)]
 struct State {
-    behaviour: watch::Sender<Behaviour>,
+    behavior: watch::Sender<Behavior>,
     requests: AtomicU64,
     in_flight: AtomicU64,
     metadata: Mutex<MetadataMap>,
@@ -124,8 +124,8 @@ impl Instance {
     }
 
     /// Changes how the instance responds to calls, including calls that hang.
-    pub fn set_behaviour(&self, behaviour: Behaviour) {
-        self.state.behaviour.send_replace(behaviour);
+    pub fn set_behavior(&self, behavior: Behavior) {
+        self.state.behavior.send_replace(behavior);
     }
 
     /// Stops the instance gracefully: it accepts no more connections, and ends after its last call.
@@ -155,14 +155,14 @@ impl Catalog for Service {
         *state.metadata.lock() = request.metadata().clone();
         state.in_flight.fetch_add(1, Ordering::SeqCst);
         state.requests.fetch_add(1, Ordering::SeqCst);
-        let mut behaviour = state.behaviour.subscribe();
-        let now = behaviour.wait_for(|now| *now != Behaviour::Hangs).await;
+        let mut behavior = state.behavior.subscribe();
+        let now = behavior.wait_for(|now| *now != Behavior::Hangs).await;
         let now = now.map(|now| *now).unwrap_or_default();
-        if let Behaviour::RespondsAfter(time) = now {
+        if let Behavior::RespondsAfter(time) = now {
             tokio::time::sleep(time).await;
         }
         state.in_flight.fetch_sub(1, Ordering::SeqCst);
-        if let Behaviour::Fails(code) = now {
+        if let Behavior::Fails(code) = now {
             return Err(Status::new(code, "the test wants this error"));
         }
         Ok(Response::new(GetItemResponse {

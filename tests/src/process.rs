@@ -18,7 +18,7 @@ use crate::eventually::{WAIT_TIMEOUT, wait_until};
 /// A command without the `TRIMTAB_*` variables of the environment.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    clear_settings(&mut command);
+    clear_trimtab_env(&mut command);
     command
 }
 
@@ -48,7 +48,7 @@ pub fn example(name: &str) -> Command {
 }
 
 /// Removes the `TRIMTAB_*` variables of the environment from a command.
-pub fn clear_settings(command: &mut Command) {
+pub fn clear_trimtab_env(command: &mut Command) {
     for (variable, _) in std::env::vars_os() {
         if variable.to_string_lossy().starts_with("TRIMTAB_") {
             command.env_remove(variable);
@@ -68,7 +68,7 @@ pub fn log_file(name: &str, directory: &Path) -> File {
 
 /// The result of a command that has ended.
 #[derive(Debug)]
-pub struct Done {
+pub struct CommandOutput {
     /// The exit code. `None`: a signal ended the command.
     pub code: Option<i32>,
     /// What the command printed as its result.
@@ -77,12 +77,12 @@ pub struct Done {
     pub stderr: String,
 }
 
-impl Done {
+impl CommandOutput {
     /// Takes the output of a command.
     ///
     /// # Panics
     /// When the output is not UTF-8.
-    pub fn of(output: Output) -> Self {
+    pub fn new(output: Output) -> Self {
         Self {
             code: output.status.code(),
             stdout: String::from_utf8(output.stdout).expect("UTF-8"),

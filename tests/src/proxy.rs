@@ -27,7 +27,7 @@ pub struct Proxy {
 
 /// How slow each connection of a proxy is.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Slowness {
+pub struct Throttle {
     /// The time until the first bytes pass.
     pub handshake: Duration,
     /// The speed in each direction. `None`: no limit.
@@ -37,13 +37,13 @@ pub struct Slowness {
 impl Proxy {
     /// Starts a proxy at an unused address.
     pub fn start(targets: &[&str]) -> Proxy {
-        Proxy::start_slow(targets, Slowness::default())
+        Proxy::start_throttled(targets, Throttle::default())
     }
 
     /// As [`Proxy::start`], with slow connections.
-    pub fn start_slow(targets: &[&str], slowness: Slowness) -> Proxy {
+    pub fn start_throttled(targets: &[&str], throttle: Throttle) -> Proxy {
         let shared = Arc::default();
-        let serve = |incoming| accept(incoming, Arc::clone(&shared), slowness);
+        let serve = |incoming| accept(incoming, Arc::clone(&shared), throttle);
         let proxy = Proxy {
             server: Server::start(&unused_address().to_string(), serve),
             targets: shared,
@@ -67,7 +67,7 @@ impl Proxy {
 async fn accept(
     mut incoming: TcpIncoming,
     targets: Arc<Mutex<Vec<String>>>,
-    slowness: Slowness,
+    throttle: Throttle,
 ) -> Result<(), Infallible> {
     while let Some(Ok(mut client)) = incoming.next().await {
         let mut targets = targets.lock();
@@ -77,24 +77,24 @@ async fn accept(
         targets.rotate_left(1);
         tokio::spawn(async move {
             let mut server = TcpStream::connect(target).await?;
-            sleep(slowness.handshake).await;
+            sleep(throttle.handshake).await;
             server.set_nodelay(true)?;
             let (from_client, to_client) = client.split();
             let (from_server, to_server) = server.split();
             tokio::try_join!(
-                copy(from_client, to_server, slowness),
-                copy(from_server, to_client, slowness)
+                copy(from_client, to_server, throttle),
+                copy(from_server, to_client, throttle)
             )
         });
     }
     Ok(())
 }
 
-async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, slowness: Slowness) -> io::Result<()> {
+async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, throttle: Throttle) -> io::Result<()> {
     let mut buffer = vec![0; 8 << 10];
     while let length @ 1.. = from.read(&mut buffer).await? {
         to.write_all(&buffer[..length]).await?;
-        if let Some(speed) = slowness.bytes_per_second {
+        if let Some(speed) = throttle.bytes_per_second {
             sleep(Duration::from_secs(length as u64) / speed).await;
         }
     }

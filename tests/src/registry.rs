@@ -9,12 +9,12 @@ use std::{fs, thread};
 use crate::certificates::Certificates;
 use crate::harness::Harness;
 use crate::process::{Process, Signal, command, log_file};
-use crate::proxy::{Proxy, Slowness};
+use crate::proxy::{Proxy, Throttle};
 
 mod commands;
 
 /// The number of lines from the end of each log that a failed test prints.
-const LOG_LINES_SHOWN: usize = 30;
+const LOG_TAIL_LINES: usize = 30;
 
 /// The replicas of one registry. A test can kill a replica, and start it again with its data.
 ///
@@ -25,7 +25,7 @@ pub struct Registry {
     // The processes are dropped before the harness deletes their directory.
     processes: BTreeMap<u64, Process>,
     harness: Harness,
-    program: PathBuf,
+    binary: PathBuf,
     /// The flags of each replica that name its own address and the other replicas.
     membership: BTreeMap<u64, Vec<String>>,
     /// A TCP load balancer for the xDS ports.
@@ -35,7 +35,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    pub(crate) fn new(harness: Harness, program: &Path) -> Self {
+    pub(crate) fn new(harness: Harness, binary: &Path) -> Self {
         let addresses = &harness.addresses;
         let peers = addresses.iter().map(|(id, at)| format!("{id}={at}"));
         let flag = match Vec::from_iter(addresses.values()).as_slice() {
@@ -46,10 +46,10 @@ impl Registry {
         let certificates = harness.certificates.as_ref();
         Self {
             processes: BTreeMap::new(),
-            program: program.to_owned(),
+            binary: binary.to_owned(),
             membership: membership.collect(),
             xds_balancer: None,
-            tls: certificates.map(|certificates| certificates.of("operator/ann")),
+            tls: certificates.map(|certificates| certificates.dir_for("operator/ann")),
             harness,
         }
     }
@@ -73,11 +73,11 @@ impl Registry {
         for id in ids {
             self.launch(*id);
         }
-        self.until_ready(ids);
+        self.wait_until_ready(ids);
     }
 
     /// Waits until these replicas print that they serve. Each process prints this once.
-    pub fn until_ready(&self, ids: &[u64]) {
+    pub fn wait_until_ready(&self, ids: &[u64]) {
         for id in ids {
             let line = self.process(*id).line();
             assert!(line.contains(&format!("replica {id} ready")), "{line}");
@@ -86,7 +86,7 @@ impl Registry {
 
     /// Starts a replica, and does not wait. If the replica runs, it is killed first.
     pub fn launch(&mut self, id: u64) -> &Process {
-        self.launch_with(id, command(&self.program), &[])
+        self.launch_with(id, command(&self.binary), &[])
     }
 
     /// As [`Registry::launch`]. `trimtab` is the command that runs the program, and `flags` are
@@ -152,24 +152,24 @@ impl Registry {
     }
 
     /// The ids of all replicas except these.
-    pub fn others(&self, than: &[u64]) -> Vec<u64> {
+    pub fn others(&self, excluded: &[u64]) -> Vec<u64> {
         let ids = self.harness.addresses.keys().copied();
-        ids.filter(|id| !than.contains(id)).collect()
+        ids.filter(|id| !excluded.contains(id)).collect()
     }
 
     /// The address of the main port of a replica.
     pub fn address(&self, id: u64) -> String {
-        self.endpoints_of(&[id])
+        self.endpoints_for(&[id])
     }
 
     /// The addresses of all replicas, in the format of `--endpoints`.
     pub fn endpoints(&self) -> String {
-        self.endpoints_of(&self.ids())
+        self.endpoints_for(&self.ids())
     }
 
     /// The addresses of these replicas, in this order.
-    pub fn endpoints_of(&self, ids: &[u64]) -> String {
-        self.harness.endpoints_of(ids)
+    pub fn endpoints_for(&self, ids: &[u64]) -> String {
+        self.harness.endpoints_for(ids)
     }
 
     /// The address at which a replica serves a protocol of [`Harness::ports`].
@@ -184,10 +184,10 @@ impl Registry {
     }
 
     /// Starts a TCP load balancer before the xDS ports of the running replicas.
-    pub fn balance_xds(&mut self, slowness: Slowness) {
+    pub fn balance_xds(&mut self, throttle: Throttle) {
         let ports = self.ports("xds");
         let targets = Vec::from_iter(ports.iter().map(String::as_str));
-        self.xds_balancer = Some(Proxy::start_slow(&targets, slowness));
+        self.xds_balancer = Some(Proxy::start_throttled(&targets, throttle));
     }
 
     /// One xDS address, for clients that accept no list: that of the load balancer if there is one,
@@ -209,13 +209,13 @@ impl Registry {
     }
 
     /// A path for a file of the test, beside the data directories.
-    pub fn beside(&self, name: &str) -> String {
+    pub fn temp_path(&self, name: &str) -> String {
         self.harness.directory.join(name).display().to_string()
     }
 
     /// What all processes of a replica have logged so far.
     pub fn log(&self, id: u64) -> String {
-        fs::read_to_string(self.beside(&format!("replica-{id}.log"))).unwrap_or_default()
+        fs::read_to_string(self.temp_path(&format!("replica-{id}.log"))).unwrap_or_default()
     }
 }
 
@@ -228,7 +228,7 @@ impl Drop for Registry {
         for id in self.ids() {
             let log = self.log(id);
             let lines = Vec::from_iter(log.lines());
-            let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+            let end = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
             eprintln!("--- the end of the log of replica {id}\n{end}");
         }
     }

@@ -19,7 +19,7 @@ use trimtab_client_core::watch::protocol::{DisconnectReason, Event, WatchProtoco
 use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_client_core::watch::reconnect::Reconnect;
 use trimtab_client_core::watch::subscriptions::{
-    Source, Subscriptions, UserId, ViewState, WatchedService,
+    Source, SubscriberId, Subscriptions, ViewState, WatchedService,
 };
 use trimtab_proto::v1 as wire;
 
@@ -50,7 +50,7 @@ pub struct Caller {
 /// A service that the caller uses.
 #[derive(Debug)]
 struct Service {
-    user: UserId,
+    user: SubscriberId,
     /// The source of the view that calls use.
     source: Source,
     endpoint_set: EndpointSet<SimulatedConnection>,

@@ -70,7 +70,7 @@ impl SourceStream {
                 .map(|name| (name.to_owned(), String::new()))
                 .into(),
         });
-        match self.ask(heartbeat).await? {
+        match self.round_trip(heartbeat).await? {
             Response::State(state) => Ok(state.active),
             other => Err(Status::internal(format!("{other:?}"))),
         }
@@ -87,14 +87,14 @@ impl SourceStream {
             instances: instances.to_vec(),
             known: self.known.get(service).cloned(),
         };
-        match self.ask(Request::Instances(set)).await? {
+        match self.round_trip(Request::Instances(set)).await? {
             Response::Result(result) => Ok(result),
             other => Err(Status::internal(format!("{other:?}"))),
         }
     }
 
     /// Sends a request, and returns its response.
-    pub async fn ask(&mut self, request: Request) -> Result<Response, Status> {
+    pub async fn round_trip(&mut self, request: Request) -> Result<Response, Status> {
         self.send(request);
         loop {
             let message = self.responses.message().await?;

@@ -22,8 +22,8 @@ pub type Catalog = CatalogClient<Balancer>;
 /// # Errors
 /// The status of the failed call.
 pub async fn get(catalog: &Catalog, item_id: u64) -> Result<GetItemResponse, Status> {
-    let answer = catalog.clone().get_item(GetItemRequest { item_id }).await?;
-    Ok(answer.into_inner())
+    let response = catalog.clone().get_item(GetItemRequest { item_id }).await?;
+    Ok(response.into_inner())
 }
 
 /// Callers that each make one call after another, with 1 ms between two calls.
@@ -63,7 +63,7 @@ impl Traffic {
     }
 
     /// The number of calls that the instances of a group have answered.
-    pub fn answered_by(&self, group: &str) -> u64 {
+    pub fn served_by(&self, group: &str) -> u64 {
         let counts = self.counts.by_group.lock();
         counts.get(group).copied().unwrap_or_default()
     }
@@ -77,7 +77,7 @@ impl Traffic {
     ///
     /// # Panics
     /// When the calls do not end in time.
-    pub async fn goes_on(&self, requests: u64) {
+    pub async fn wait_for_progress(&self, requests: u64) {
         let enough = self.ended() + requests;
         let ended = async || self.ended();
         eventually("more calls", ended, |ended| *ended >= enough).await;
@@ -87,10 +87,10 @@ impl Traffic {
     ///
     /// # Panics
     /// When the group answers no call in time.
-    pub async fn reaches(&self, group: &str) {
-        let before = self.answered_by(group);
+    pub async fn wait_for_group(&self, group: &str) {
+        let before = self.served_by(group);
         let what = format!("a call that {group} answers");
-        eventually(&what, async || self.answered_by(group), |now| *now > before).await;
+        eventually(&what, async || self.served_by(group), |now| *now > before).await;
     }
 
     /// Stops the callers. Returns the number of calls, and the errors of the failed calls.
@@ -110,7 +110,7 @@ impl Traffic {
     ///
     /// # Panics
     /// When a call failed.
-    pub async fn end_without_failure(self) {
+    pub async fn stop_and_assert_no_failures(self) {
         let (requests, failures) = self.end().await;
         assert!(
             failures.is_empty(),
@@ -122,18 +122,18 @@ impl Traffic {
 async fn call(catalog: Catalog, counts: Arc<Counts>) -> Vec<String> {
     let mut failures = Vec::new();
     while !counts.stop.load(Ordering::SeqCst) {
-        let begun = Instant::now();
+        let started = Instant::now();
         match get(&catalog, counts.ended.load(Ordering::SeqCst)).await {
-            Ok(answer) => {
+            Ok(response) => {
                 let mut by_group = counts.by_group.lock();
-                *by_group.entry(answer.group).or_default() += 1;
+                *by_group.entry(response.group).or_default() += 1;
             }
             Err(status) => {
                 counts.failed.fetch_add(1, Ordering::SeqCst);
-                failures.push(format!("after {:?}: {status}", begun.elapsed()));
+                failures.push(format!("after {:?}: {status}", started.elapsed()));
             }
         }
-        let micros = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
         counts.slowest_micros.fetch_max(micros, Ordering::SeqCst);
         counts.ended.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -6,8 +6,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
-use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{
     Ack, Hello, Subscribe, View, ViewUpdate, WatchRequest, WatchResponse, Welcome,
 };
@@ -28,18 +28,22 @@ impl Watch {
     /// # Panics
     /// When the replica does not answer with a welcome message.
     pub async fn open(cluster: &Cluster, replica: u64, caller: &str) -> Watch {
-        Watch::welcomed(cluster, replica, caller).await.0
+        Watch::open_with_welcome(cluster, replica, caller).await.0
     }
 
     /// Opens a stream, and also returns the welcome message of the replica.
     ///
     /// # Panics
     /// When the replica does not answer with a welcome message.
-    pub async fn welcomed(cluster: &Cluster, replica: u64, caller: &str) -> (Watch, Welcome) {
+    pub async fn open_with_welcome(
+        cluster: &Cluster,
+        replica: u64,
+        caller: &str,
+    ) -> (Watch, Welcome) {
         Watch::open_with(cluster.discovery(replica), caller).await
     }
 
-    /// As [`Watch::welcomed`], with the given gRPC client.
+    /// As [`Watch::open_with_welcome`], with the given gRPC client.
     ///
     /// # Panics
     /// When the replica does not answer with a welcome message.
@@ -59,9 +63,9 @@ impl Watch {
                 .into_inner(),
             requests,
         };
-        watch.ask(Ask::Hello(hello)).await;
+        watch.send(RequestKind::Hello(hello)).await;
         match watch.next().await {
-            Answer::Welcome(welcome) => (watch, welcome),
+            ResponseKind::Welcome(welcome) => (watch, welcome),
             other => panic!("expected a welcome, got {other:?}"),
         }
     }
@@ -70,7 +74,7 @@ impl Watch {
     ///
     /// # Panics
     /// When the stream has ended.
-    pub async fn ask(&self, kind: Ask) {
+    pub async fn send(&self, kind: RequestKind) {
         let request = WatchRequest { kind: Some(kind) };
         self.requests
             .send(request)
@@ -81,9 +85,9 @@ impl Watch {
     /// Subscribes to a service. `known` is the view that the caller already has.
     ///
     /// # Panics
-    /// As [`Watch::ask`].
+    /// As [`Watch::send`].
     pub async fn subscribe(&self, service: &str, known: Option<&ViewUpdate>) {
-        self.ask(Ask::Subscribe(Subscribe {
+        self.send(RequestKind::Subscribe(Subscribe {
             service: service.to_owned(),
             known_revision: known.map_or(0, |update| update.revision),
             known_checksum: known.map_or(0, |update| update.checksum),
@@ -95,9 +99,9 @@ impl Watch {
     /// Acknowledges a revision.
     ///
     /// # Panics
-    /// As [`Watch::ask`].
-    pub async fn confirm(&self, service: &str, revision: u64) {
-        self.ask(Ask::Ack(Ack {
+    /// As [`Watch::send`].
+    pub async fn ack(&self, service: &str, revision: u64) {
+        self.send(RequestKind::Ack(Ack {
             service: service.to_owned(),
             revision,
         }))
@@ -116,8 +120,10 @@ impl Watch {
     /// # Panics
     /// When no message comes in time.
     pub async fn next_result(&mut self) -> Result<WatchResponse, Status> {
-        let answer = tokio::time::timeout(WAIT_TIMEOUT, self.responses.next()).await;
-        answer.expect("a message in time").expect("an open stream")
+        let response = tokio::time::timeout(WAIT_TIMEOUT, self.responses.next()).await;
+        response
+            .expect("a message in time")
+            .expect("an open stream")
     }
 
     /// The next message.
@@ -134,10 +140,10 @@ impl Watch {
     ///
     /// # Panics
     /// When no message comes in time.
-    pub async fn next(&mut self) -> Answer {
+    pub async fn next(&mut self) -> ResponseKind {
         loop {
             match self.next_response().await.kind {
-                None | Some(Answer::Revoked(_)) => {}
+                None | Some(ResponseKind::Revoked(_)) => {}
                 Some(kind) => return kind,
             }
         }
@@ -148,11 +154,11 @@ impl Watch {
     ///
     /// # Panics
     /// When the replica sends other content.
-    pub async fn until_cut_off(&mut self, is_cut_off: bool) {
+    pub async fn wait_for_possibly_stale(&mut self, is_cut_off: bool) {
         loop {
-            let told = self.next_response().await;
-            assert_eq!(told.kind, None);
-            if told.possibly_stale == is_cut_off {
+            let reported = self.next_response().await;
+            assert_eq!(reported.kind, None);
+            if reported.possibly_stale == is_cut_off {
                 return;
             }
         }
@@ -165,7 +171,7 @@ impl Watch {
     pub async fn follow(&mut self, service: &str, instances: usize) -> ViewUpdate {
         self.subscribe(service, None).await;
         loop {
-            if let Answer::View(update) = self.next().await {
+            if let ResponseKind::View(update) = self.next().await {
                 let view = trimtab_proto::view::decode(&update).expect("a view");
                 if view.instances.len() == instances {
                     return update;
@@ -180,7 +186,7 @@ impl Watch {
     /// When the message is not a view.
     pub async fn next_view(&mut self) -> (ViewUpdate, View) {
         match self.next().await {
-            Answer::View(update) => {
+            ResponseKind::View(update) => {
                 let view = trimtab_proto::view::decode(&update).expect("a view");
                 (update, view)
             }

@@ -58,11 +58,11 @@ fn pages_named_in_the_source_exist() {
     assert!(missing.is_empty(), "no such pages: {missing:#?}");
 }
 
-/// The path and the text of all files whose names end with one of `endings`.
-fn texts(endings: &[&str]) -> Vec<(PathBuf, String)> {
+/// The path and the text of all files whose names end with one of `suffixes`.
+fn texts(suffixes: &[&str]) -> Vec<(PathBuf, String)> {
     let mut paths = Vec::new();
-    for ending in endings {
-        files(&root(), ending, &mut paths);
+    for suffix in suffixes {
+        files(&root(), suffix, &mut paths);
     }
     let read = |path: PathBuf| {
         let text = fs::read_to_string(&path).expect("readable");

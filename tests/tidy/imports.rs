@@ -47,7 +47,7 @@ const REGISTRY: &[&[&str]] = &[
     &["model::state"],
     &["model::service"],
     &["model::view"],
-    &["model::answered_request", "model::drain"],
+    &["model::request_record", "model::drain"],
     &["model::outcome"],
     &["model::event"],
     &["model::command", "model::cluster_changes"],
@@ -108,13 +108,13 @@ const CLIENT_CORE: &[&[&str]] = &[
 
 #[test]
 fn modules_of_the_server_import_in_one_direction() {
-    let found = wrong_imports(&super::root().join("server/src"), SERVER);
+    let found = import_violations(&super::root().join("server/src"), SERVER);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
 #[test]
 fn modules_of_the_state_machine_import_in_one_direction() {
-    let found = wrong_imports(&super::root().join("server/registry/src"), REGISTRY);
+    let found = import_violations(&super::root().join("server/registry/src"), REGISTRY);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
@@ -134,8 +134,8 @@ fn each_module_of_the_server_has_a_tier() {
 
 #[test]
 fn modules_of_the_client_import_in_one_direction() {
-    let mut found = wrong_imports(&super::root().join("client/src"), CLIENT);
-    found.extend(wrong_imports(
+    let mut found = import_violations(&super::root().join("client/src"), CLIENT);
+    found.extend(import_violations(
         &super::root().join("client/core/src"),
         CLIENT_CORE,
     ));
@@ -162,7 +162,7 @@ fn import_against_the_order_is_found() {
 
 /// The imports in files below `source` that violate `order`, one per entry. Test modules may import
 /// everything.
-fn wrong_imports(source: &Path, order: &[&[&str]]) -> Vec<String> {
+fn import_violations(source: &Path, order: &[&[&str]]) -> Vec<String> {
     let mut files = Vec::new();
     super::files(source, ".rs", &mut files);
     assert!(files.len() > 20, "no sources in {}", source.display());

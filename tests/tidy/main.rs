@@ -20,9 +20,9 @@ fn root() -> PathBuf {
     tests.parent().expect("the project's root").to_owned()
 }
 
-/// Adds all files below `directory` whose names end with `ending` to `found`. Skips hidden files,
+/// Adds all files below `directory` whose names end with `suffix` to `found`. Skips hidden files,
 /// `target` and generated code.
-fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
+fn files(directory: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("readable") {
         let path = entry.expect("readable").path();
         let hidden = path.file_name().is_some_and(|name| {
@@ -32,8 +32,8 @@ fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
             continue;
         }
         if path.is_dir() {
-            files(&path, ending, found);
-        } else if path.to_string_lossy().ends_with(ending) {
+            files(&path, suffix, found);
+        } else if path.to_string_lossy().ends_with(suffix) {
             found.push(path);
         }
     }

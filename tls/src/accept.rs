@@ -22,10 +22,10 @@ pub type ServerStream = Either<TlsStream<LimitedSocket>, TcpStream>;
 const HANDSHAKE: u8 = 0x16;
 
 /// The maximum number of bytes that are read and discarded from a refused client without TLS.
-const REFUSED_READ_MAX: u64 = 64 * 1024;
+const REJECTED_READ_MAX: u64 = 64 * 1024;
 
 /// An HTTP/2 GOAWAY frame, after empty SETTINGS. Its text appears in the errors of gRPC clients.
-const NEEDS_TLS: &[u8] = b"\0\0\0\x04\0\0\0\0\0\
+const TLS_REQUIRED_RESPONSE: &[u8] = b"\0\0\0\x04\0\0\0\0\0\
     \0\0\x2c\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0c\
     this port needs TLS: set TRIMTAB_TLS";
 
@@ -44,7 +44,7 @@ pub struct AcceptOptions {
 /// [`accept`] contains it. The client has proven that it has the key.
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
-pub struct RefusedClient {
+pub struct RejectedClient {
     pub identity: Identity,
     error: io::Error,
 }
@@ -65,7 +65,7 @@ pub fn client_chain(stream: &ServerStream) -> Option<CertificateChain> {
 /// certificate of the client. The caller sets the time limit.
 ///
 /// # Errors
-/// The connection failed, or the client was refused: see [`RefusedClient`].
+/// The connection failed, or the client was refused: see [`RejectedClient`].
 pub async fn accept(
     mut stream: TcpStream,
     credentials: &Credentials,
@@ -81,10 +81,10 @@ pub async fn accept(
             return Ok((Either::Right(stream), None));
         }
 
-        stream.write_all(NEEDS_TLS).await?;
+        stream.write_all(TLS_REQUIRED_RESPONSE).await?;
         stream.shutdown().await?;
         // Unread bytes would reset the connection, and the client would not see the reason.
-        copy(&mut stream.take(REFUSED_READ_MAX), &mut sink()).await?;
+        copy(&mut stream.take(REJECTED_READ_MAX), &mut sink()).await?;
         return Err(io::Error::other("the client does not use TLS"));
     }
 
@@ -95,19 +95,19 @@ pub async fn accept(
     }
 
     let loaded = credentials.current_for_server();
-    let refused_identity = Arc::default();
+    let rejected_identity = Arc::default();
     let config = loaded.server_config(
         options.protocols,
         options.allow_anonymous,
-        &refused_identity,
+        &rejected_identity,
     );
     let config = Arc::new(config.map_err(io::Error::other)?);
 
     let accepted = TlsAcceptor::from(config)
         .accept(LimitedSocket::new(stream))
         .await;
-    let mut stream = accepted.map_err(|error| match refused_identity.get().cloned() {
-        Some(identity) => io::Error::other(RefusedClient { identity, error }),
+    let mut stream = accepted.map_err(|error| match rejected_identity.get().cloned() {
+        Some(identity) => io::Error::other(RejectedClient { identity, error }),
         None => error,
     })?;
     stream.get_mut().0.end_handshake();

@@ -89,21 +89,21 @@ impl CaFile {
 /// Reads one of the files of a certificate. A renewal by root reads files of other users, so it
 /// must not wait for a named pipe, or read without end.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let wrong = |reason: String| TlsError {
+    let invalid = |reason: String| TlsError {
         path: path.to_owned(),
         reason,
     };
 
-    let metadata = fs::metadata(path).map_err(|error| wrong(error.to_string()))?;
+    let metadata = fs::metadata(path).map_err(|error| invalid(error.to_string()))?;
     if !metadata.is_file() {
-        return Err(wrong("it is not a regular file".to_owned()));
+        return Err(invalid("it is not a regular file".to_owned()));
     }
     if metadata.len() > FILE_BYTES_MAX {
         let rule = format!("it has {} bytes, and may have 4 MiB", metadata.len());
-        return Err(wrong(rule));
+        return Err(invalid(rule));
     }
 
-    fs::read(path).map_err(|error| wrong(error.to_string()))
+    fs::read(path).map_err(|error| invalid(error.to_string()))
 }
 
 /// The CAs of a PEM file, and their validities in the same order.
@@ -115,16 +115,16 @@ pub(crate) fn roots(
     let mut validities = Vec::new();
     for ca in certificates(path, contents)? {
         validities.push(Validity::from_der(&ca).unwrap_or(Validity::UNLIMITED));
-        roots.add(ca).map_err(|wrong| TlsError {
+        roots.add(ca).map_err(|error| TlsError {
             path: path.to_owned(),
-            reason: format!("it has an invalid CA: {wrong}"),
+            reason: format!("it has an invalid CA: {error}"),
         })?;
     }
     Ok((roots, validities))
 }
 
 /// Refuses a PEM key with a password. The parser would only report that it finds no key.
-pub(crate) fn check_no_password(path: &Path, contents: &[u8]) -> Result<(), TlsError> {
+pub(crate) fn check_unencrypted(path: &Path, contents: &[u8]) -> Result<(), TlsError> {
     let text = String::from_utf8_lossy(contents);
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(TlsError {
@@ -151,6 +151,6 @@ pub(crate) fn certificates(
     match found.collect::<Result<Vec<_>, pem::Error>>() {
         Ok(found) if found.is_empty() => Err(error("it has no certificate".to_owned())),
         Ok(found) => Ok(found),
-        Err(wrong) => Err(error(format!("it is not a PEM file: {wrong}"))),
+        Err(cause) => Err(error(format!("it is not a PEM file: {cause}"))),
     }
 }

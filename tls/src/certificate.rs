@@ -12,7 +12,7 @@ use x509_cert::der::Decode as _;
 
 /// `trimtab cert` issues certificates that are valid a little earlier, because clocks differ: by
 /// this time, and at most their lifetime.
-pub const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
+pub const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
 /// What a certificate says about its owner.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -39,7 +39,7 @@ pub enum CertificateError {
     #[error("it is not a valid X.509 certificate")]
     Encoding,
     #[error("it names more than one URI, so it is not clear which identity it proves")]
-    SeveralUris,
+    MultipleUris,
     #[error(
         "its URI is not of the form spiffe://DOMAIN/PATH, or has characters that a URI cannot have"
     )]
@@ -60,7 +60,7 @@ impl Certificate {
         let identity = match (uris.next(), uris.next()) {
             (Some(uri), None) if is_identity(uri) => uri.into(),
             (Some(_), None) => return Err(CertificateError::InvalidUri),
-            (Some(_), Some(_)) => return Err(CertificateError::SeveralUris),
+            (Some(_), Some(_)) => return Err(CertificateError::MultipleUris),
             (None, _) => {
                 let names: BTreeSet<String> = parsed
                     .valid_dns_names()
@@ -82,10 +82,10 @@ impl Certificate {
     }
 
     /// How long the certificate is valid after it was issued, in seconds. The time by which it was
-    /// backdated, [`CLOCK_DIFFERENCE`], does not count.
+    /// backdated, [`CLOCK_SKEW`], does not count.
     pub fn lifetime(&self) -> u64 {
-        let whole = self.not_after - self.not_before.min(self.not_after);
-        whole - CLOCK_DIFFERENCE.as_secs().min(whole / 2)
+        let total = self.not_after - self.not_before.min(self.not_after);
+        total - CLOCK_SKEW.as_secs().min(total / 2)
     }
 
     /// How long an expired certificate is accepted for some requests, in seconds: its lifetime, and
@@ -95,7 +95,7 @@ impl Certificate {
     }
 
     /// The end of the grace period, in seconds since 1970.
-    pub fn grace_ends(&self, max: Duration) -> u64 {
+    pub fn grace_expires_at(&self, max: Duration) -> u64 {
         self.not_after + self.grace(max)
     }
 

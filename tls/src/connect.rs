@@ -33,7 +33,7 @@ pub enum ConnectError {
     NoTls,
     /// One side refused the certificate of the other.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl From<io::Error> for ConnectError {
@@ -41,16 +41,16 @@ impl From<io::Error> for ConnectError {
         let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
         let reason = match cause {
             Some(rustls::Error::InvalidMessage(_)) => return ConnectError::NoTls,
-            Some(rustls::Error::InvalidCertificate(error)) => why_server_is_refused(error),
-            Some(rustls::Error::AlertReceived(alert)) => why_client_is_refused(alert),
+            Some(rustls::Error::InvalidCertificate(error)) => describe_certificate_error(error),
+            Some(rustls::Error::AlertReceived(alert)) => describe_alert(alert),
             _ => return ConnectError::Io(error),
         };
-        ConnectError::Refused(reason)
+        ConnectError::Rejected(reason)
     }
 }
 
 /// Explains why this process does not accept the certificate of the server.
-fn why_server_is_refused(error: &CertificateError) -> String {
+fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
         CertificateError::Other(error) => error.0.to_string(),
         CertificateError::ExpiredContext { .. } => {
@@ -75,7 +75,7 @@ fn why_server_is_refused(error: &CertificateError) -> String {
 }
 
 /// Explains why the server does not accept the certificate of this process.
-fn why_client_is_refused(alert: &AlertDescription) -> String {
+fn describe_alert(alert: &AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateExpired => format!(
             "the server does not accept {CERTIFICATE_FILE}, because it has expired or is not valid yet, or the clock of the server is wrong"
@@ -103,7 +103,7 @@ pub async fn connect(
         .client_config(expected)
         .map_err(io::Error::other)?;
     let mut stream = handshake(stream, host, config).await?;
-    first_data(&mut stream).await?;
+    wait_for_data(&mut stream).await?;
     Ok(stream)
 }
 
@@ -120,7 +120,7 @@ pub async fn handshake(
 
 /// Waits until the server has sent data, and so has accepted the certificate of the client. Most
 /// HTTP/2 servers send data at once.
-pub async fn first_data(stream: &mut TlsStream<TcpStream>) -> Result<(), ConnectError> {
+pub async fn wait_for_data(stream: &mut TlsStream<TcpStream>) -> Result<(), ConnectError> {
     if stream.fill_buf().await?.is_empty() {
         Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())
     } else {
@@ -174,7 +174,7 @@ impl Service<Uri> for Connector {
             let stream = tcp.await?.into_inner();
             let stream = match connect(stream, host, &credentials, expected).await {
                 Ok(stream) => Either::Left(stream),
-                Err(error) if allow_plaintext && speaks_no_tls(&error) => {
+                Err(error) if allow_plaintext && is_plaintext_server(&error) => {
                     Either::Right(fallback.call(uri).await?.into_inner())
                 }
                 Err(error) => return Err(error.into()),
@@ -192,10 +192,10 @@ pub fn error_text(error: &dyn std::error::Error) -> String {
 }
 
 /// Whether the server answered with something other than TLS, or closed the connection.
-fn speaks_no_tls(error: &ConnectError) -> bool {
+fn is_plaintext_server(error: &ConnectError) -> bool {
     match error {
         ConnectError::NoTls => true,
-        ConnectError::Refused(_) => false,
+        ConnectError::Rejected(_) => false,
         ConnectError::Io(error) => matches!(
             error.kind(),
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset

@@ -28,13 +28,13 @@ use crate::certificate::{Certificate, CertificateChain, CertificateError, Identi
 pub use crate::directory::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::path::{self, Usage};
 use crate::provider::PROVIDER;
-use crate::verify::{ClientVerifier, Expected, Expired, Revoked, ServerVerifier};
+use crate::verify::{ClientVerifier, Expected, ExpiredClients, Revoked, ServerVerifier};
 
 mod bundle;
 mod files;
 
 /// The environment variable that names the directory.
-pub const TLS_VARIABLE: &str = "TRIMTAB_TLS";
+pub const TLS_ENV_VAR: &str = "TRIMTAB_TLS";
 
 /// How long an expired certificate is still accepted for some requests, at most.
 pub const GRACE_MAX: Duration = Duration::from_secs(72 * 3_600);
@@ -64,14 +64,14 @@ struct Settings {
     directory: PathBuf,
     max_grace: Duration,
     revoked: Revoked,
-    expired: Expired,
+    expired: ExpiredClients,
     /// Whether the process accepts connections with these files.
     is_server: AtomicBool,
 }
 
 /// Valid contents of the files.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedCredentials {
     /// The certificate of this process. Its `not_after` is the expiry of its path to a CA, which is
     /// earlier than its own if an intermediate CA expires first.
     certificate: Certificate,
@@ -82,11 +82,11 @@ pub struct Loaded {
     ca: TrustAnchor<'static>,
     key: Arc<SingleCertAndKey>,
     bundle: Bundle,
-    /// The trusted CAs in `bundle`. When they change over time, a new `Loaded` replaces this one.
+    /// The trusted CAs in `bundle`. When they change over time, a new `LoadedCredentials` replaces this one.
     roots: Arc<RootCertStore>,
     max_grace: Duration,
     revoked: Revoked,
-    expired: Expired,
+    expired: ExpiredClients,
 }
 
 /// The current time, in seconds since 1970.
@@ -102,7 +102,7 @@ impl Credentials {
             directory: directory.to_owned(),
             max_grace,
             revoked: Revoked::default(),
-            expired: Expired::default(),
+            expired: ExpiredClients::default(),
             is_server: AtomicBool::new(false),
         };
         let files = Mutex::new(Files::load(&settings)?);
@@ -112,19 +112,19 @@ impl Credentials {
 
     /// Reads the files of the directory that `TRIMTAB_TLS` names. `None`: it is not set, or empty.
     pub fn from_env() -> Result<Option<Credentials>, TlsError> {
-        let directory = std::env::var_os(TLS_VARIABLE).filter(|directory| !directory.is_empty());
+        let directory = std::env::var_os(TLS_ENV_VAR).filter(|directory| !directory.is_empty());
         let load = |directory: OsString| Credentials::load(directory.as_ref(), GRACE_MAX);
         directory.map(load).transpose()
     }
 
     /// The newest valid contents of the files.
-    pub fn current(&self) -> Arc<Loaded> {
+    pub fn current(&self) -> Arc<LoadedCredentials> {
         Arc::clone(&self.files().loaded)
     }
 
     /// As [`Credentials::current`], for a process that accepts connections. From now on, a
     /// certificate that is only for clients does not replace one for servers.
-    pub fn current_for_server(&self) -> Arc<Loaded> {
+    pub fn current_for_server(&self) -> Arc<LoadedCredentials> {
         self.inner.settings.is_server.store(true, Ordering::Relaxed);
         self.current()
     }
@@ -176,7 +176,7 @@ impl Settings {
     }
 }
 
-impl Loaded {
+impl LoadedCredentials {
     /// The certificate of this process.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
@@ -224,12 +224,12 @@ impl Loaded {
     }
 
     /// The number of trusted CAs.
-    pub fn cas(&self) -> usize {
+    pub fn ca_count(&self) -> usize {
         self.roots.len()
     }
 
     /// Whether these files trust every CA that `earlier` trusts.
-    pub fn trusts_all_cas_of(&self, earlier: &Loaded) -> bool {
+    pub fn trusts_all_cas_of(&self, earlier: &LoadedCredentials) -> bool {
         let mut cas = earlier.roots.roots.iter();
         cas.all(|ca| self.roots.roots.contains(ca))
     }
@@ -241,7 +241,7 @@ impl Loaded {
     }
 
     /// The CA that an already verified client chains to.
-    pub fn ca_of(&self, client: &CertificateChain) -> Option<CaId> {
+    pub fn issuing_ca(&self, client: &CertificateChain) -> Option<CaId> {
         let find =
             |anchor: &TrustAnchor<'static>| self.bundle.cas().find(|ca| *ca.0 == *anchor).cloned();
         // Searching for the path verifies the signatures again, so avoid it in the common case.
@@ -326,19 +326,19 @@ impl Loaded {
     /// The settings for one accepted connection.
     ///
     /// `protocols` are offered with ALPN. With `allow_anonymous`, clients without a certificate are
-    /// accepted. `refused_identity` receives the identity of the client if its certificate has
+    /// accepted. `rejected_identity` receives the identity of the client if its certificate has
     /// expired or was revoked.
     pub(crate) fn server_config(
         &self,
         protocols: &[&str],
         allow_anonymous: bool,
-        refused_identity: &Arc<OnceLock<Identity>>,
+        rejected_identity: &Arc<OnceLock<Identity>>,
     ) -> Result<ServerConfig, String> {
         // `ClientVerifier` refuses expired and revoked certificates only with TLS 1.3.
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| error.to_string())?
-            .with_client_cert_verifier(self.client_verifier(allow_anonymous, refused_identity)?)
+            .with_client_cert_verifier(self.client_verifier(allow_anonymous, rejected_identity)?)
             .with_cert_resolver(Arc::clone(&self.key) as _);
 
         // Sessions are not resumed, because that would skip the verification of the client.
@@ -355,7 +355,7 @@ impl Loaded {
     fn client_verifier(
         &self,
         allow_anonymous: bool,
-        refused_identity: &Arc<OnceLock<Identity>>,
+        rejected_identity: &Arc<OnceLock<Identity>>,
     ) -> Result<Arc<ClientVerifier>, String> {
         let roots = Arc::clone(&self.roots);
         let mut builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER));
@@ -369,7 +369,7 @@ impl Loaded {
             revoked: self.revoked.clone(),
             expired: self.expired.clone(),
             verdict: OnceLock::new(),
-            refused_identity: Arc::clone(refused_identity),
+            rejected_identity: Arc::clone(rejected_identity),
         }))
     }
 }

@@ -13,7 +13,7 @@ use rcgen::{
 };
 
 use crate::ca_file;
-use crate::certificate::CLOCK_DIFFERENCE;
+use crate::certificate::CLOCK_SKEW;
 use crate::credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::roles::{Role, TRUST_DOMAIN};
 
@@ -39,7 +39,7 @@ pub struct Authority {
 
 /// A certificate and its key, as PEM.
 #[derive(Debug)]
-pub struct Issued {
+pub struct IssuedCertificate {
     certificate: String,
     key: String,
     ca: String,
@@ -83,7 +83,7 @@ impl Authority {
         };
         let certificate = read(CA_FILE)?;
         let key = read(CA_KEY_FILE)?;
-        ca_file::check_no_password(&directory.join(CA_KEY_FILE), key.as_bytes())?;
+        ca_file::check_unencrypted(&directory.join(CA_KEY_FILE), key.as_bytes())?;
 
         let issuer = KeyPair::from_pem(&key)
             .and_then(|key| Ok(Issuer::new(ca_parameters(&key)?, key)))
@@ -121,7 +121,7 @@ impl Authority {
         hosts: &[String],
         valid_from: SystemTime,
         lifetime: Duration,
-    ) -> Result<Issued, rcgen::Error> {
+    ) -> Result<IssuedCertificate, rcgen::Error> {
         let mut parameters = CertificateParams::new(hosts)?;
         let uri = format!("spiffe://{TRUST_DOMAIN}/{role}");
         parameters
@@ -140,7 +140,7 @@ impl Authority {
         set_lifetime(&mut parameters, valid_from, lifetime);
 
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        Ok(Issued {
+        Ok(IssuedCertificate {
             certificate: parameters.signed_by(&key, &self.issuer)?.pem(),
             key: key.serialize_pem(),
             ca: self.certificate.clone(),
@@ -148,7 +148,7 @@ impl Authority {
     }
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// The names and contents of `ca.crt`, `tls.key` and `tls.crt`.
     pub fn files(&self) -> [(&'static str, &str); 3] {
         [
@@ -172,7 +172,7 @@ impl Issued {
         self.renew(directory.path())
     }
 
-    /// Like [`Issued::write`], for a directory that has a valid certificate of the same role. It
+    /// Like [`IssuedCertificate::write`], for a directory that has a valid certificate of the same role. It
     /// can belong to another user, if that user has the key of this certificate.
     pub fn renew(&self, directory: &Path) -> io::Result<()> {
         let trusted = self.trusted_in(directory);
@@ -243,11 +243,11 @@ fn ca_parameters(key: &KeyPair) -> Result<CertificateParams, rcgen::Error> {
 }
 
 fn set_lifetime(parameters: &mut CertificateParams, from: SystemTime, lifetime: Duration) {
-    let since_1970 = from
+    let since_epoch = from
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
-    let from = date_time_ymd(1970, 1, 1) + since_1970;
-    parameters.not_before = from - CLOCK_DIFFERENCE.min(lifetime);
+    let from = date_time_ymd(1970, 1, 1) + since_epoch;
+    parameters.not_before = from - CLOCK_SKEW.min(lifetime);
     parameters.not_after = from + lifetime;
 }
 

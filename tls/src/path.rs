@@ -127,9 +127,9 @@ pub(crate) fn best(
     }
 
     let best = found.into_inner().into_iter().max_by_key(|path: &Path| {
-        let begins = path.validity.not_before.max(now);
+        let valid_from = path.validity.not_before.max(now);
         (
-            Reverse(begins),
+            Reverse(valid_from),
             path.validity.not_after,
             ca_expiry(&path.ca),
         )

@@ -67,15 +67,15 @@ fn unverified() -> Result<ClientConfig, Error> {
     Ok(ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer))
+        .with_custom_certificate_verifier(Arc::new(NoVerifier))
         .with_no_client_auth())
 }
 
 /// Accepts each server.
 #[derive(Debug)]
-struct AnyServer;
+struct NoVerifier;
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for NoVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -62,9 +62,9 @@ struct Mapping {
 pub struct MappingError(String);
 
 impl RoleMapping {
-    /// `own` is the identity of this process. Each of `mappings` is ROLE=PATTERN, for example
+    /// `own_identity` is the identity of this process. Each of `mappings` is ROLE=PATTERN, for example
     /// `service/{name}=spiffe://corp/ns/*/sa/{name}`.
-    pub fn new(own: &Identity, mappings: &[String]) -> Result<RoleMapping, MappingError> {
+    pub fn new(own_identity: &Identity, mappings: &[String]) -> Result<RoleMapping, MappingError> {
         let groups = mappings
             .iter()
             .filter_map(|mapping| GroupMapping::parse(mapping));
@@ -75,8 +75,8 @@ impl RoleMapping {
         Ok(RoleMapping {
             groups: groups.collect::<Result<_, _>>()?,
             mappings: mappings.collect::<Result<_, _>>()?,
-            trust_domain: own.trust_domain().map(Into::into),
-            has_builtin_roles: builtin_role(own).is_some(),
+            trust_domain: own_identity.trust_domain().map(Into::into),
+            has_builtin_roles: builtin_role(own_identity).is_some(),
         })
     }
 
@@ -89,7 +89,7 @@ impl RoleMapping {
     /// reader. Returns `None` if the identity is outside the trust domain and no mapping names it.
     pub fn role(&self, identity: &Identity) -> Option<Role> {
         for mapping in &self.mappings {
-            if let Some(role) = identity.names().find_map(|name| mapping.role_of(&name)) {
+            if let Some(role) = identity.names().find_map(|name| mapping.role_for(&name)) {
                 return Some(role);
             }
         }
@@ -135,7 +135,7 @@ impl Role {
     /// Reads `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `source/NAME`,
     /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `proxy/NAME`, `reader/NAME` or `reader`.
     pub fn parse(text: &str) -> Result<Role, MappingError> {
-        let wrong = || {
+        let invalid = || {
             MappingError(format!(
                 "{text:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1"
             ))
@@ -149,12 +149,12 @@ impl Role {
             Some(("deployer", services)) if services.split('/').all(is_name) => Ok(Role::Deployer(
                 services.split('/').map(Into::into).collect(),
             )),
-            Some((_, name)) if !is_name(name) => Err(wrong()),
+            Some((_, name)) if !is_name(name) => Err(invalid()),
             Some(("replica", id)) => {
                 // An id has only one spelling, so that a revocation cannot be bypassed by another.
                 let number = id.parse().ok();
                 let id = number.filter(|number: &u64| *number > 0 && number.to_string() == id);
-                id.map(|id| Role::Replica(Some(id))).ok_or_else(wrong)
+                id.map(|id| Role::Replica(Some(id))).ok_or_else(invalid)
             }
             Some(("service", name)) => Ok(Role::Service(name.into())),
             Some(("operator", name)) => Ok(Role::Operator(name.into())),
@@ -162,7 +162,7 @@ impl Role {
             Some(("proxy", name)) => Ok(Role::Proxy(name.into())),
             Some(("backup", name)) => Ok(Role::Backup(name.into())),
             Some(("reader", name)) => Ok(Role::Reader(Some(name.into()))),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -220,7 +220,7 @@ impl Mapping {
     }
 
     /// The role that this mapping gives to `name`. Returns `None` if the pattern does not match.
-    fn role_of(&self, name: &str) -> Option<Role> {
+    fn role_for(&self, name: &str) -> Option<Role> {
         let mut placeholder_value = "";
         let mut given = segments(name);
         for expected in segments(&self.pattern) {
@@ -264,18 +264,18 @@ fn segments(name: &str) -> impl Iterator<Item = &str> {
 mod tests {
     use super::*;
 
-    fn role(own: &str, mappings: &[&str], identity: &str) -> Option<String> {
+    fn role(own_identity: &str, mappings: &[&str], identity: &str) -> Option<String> {
         let mappings: Vec<String> = mappings
             .iter()
             .map(|mapping| (*mapping).to_owned())
             .collect();
-        let mapping = RoleMapping::new(&own.into(), &mappings).expect("valid mappings");
+        let mapping = RoleMapping::new(&own_identity.into(), &mappings).expect("valid mappings");
         mapping.role(&identity.into()).map(|role| role.to_string())
     }
 
     #[test]
     fn identities_of_trimtab_cert_have_their_roles_in_their_trust_domain_only() {
-        let own = "spiffe://trimtab/replica/1";
+        let own_identity = "spiffe://trimtab/replica/1";
         for (identity, expected) in [
             ("spiffe://trimtab/replica/2", Some("replica/2")),
             ("spiffe://trimtab/service/catalog", Some("service/catalog")),
@@ -292,19 +292,23 @@ mod tests {
             ("spiffe://other/operator/ann", None),
             ("dns:trimtab", None),
         ] {
-            assert_eq!(role(own, &[], identity).as_deref(), expected, "{identity}");
+            assert_eq!(
+                role(own_identity, &[], identity).as_deref(),
+                expected,
+                "{identity}"
+            );
         }
         // A company with a scheme of its own.
-        let own = "spiffe://corp/ns/infra/sa/trimtab";
+        let own_identity = "spiffe://corp/ns/infra/sa/trimtab";
         assert_eq!(
-            role(own, &[], "spiffe://corp/operator/x").as_deref(),
+            role(own_identity, &[], "spiffe://corp/operator/x").as_deref(),
             Some("reader")
         );
     }
 
     #[test]
     fn mappings_give_roles_to_other_identities() {
-        let own = "spiffe://corp/ns/infra/sa/trimtab";
+        let own_identity = "spiffe://corp/ns/infra/sa/trimtab";
         let mappings = [
             "replica=spiffe://corp/ns/infra/sa/trimtab",
             "operator/ann=spiffe://corp/people/ann",
@@ -330,7 +334,7 @@ mod tests {
             ("spiffe://corp/ns/*/sa/cart", Some("reader")),
         ] {
             assert_eq!(
-                role(own, &mappings, identity).as_deref(),
+                role(own_identity, &mappings, identity).as_deref(),
                 expected,
                 "{identity}"
             );
@@ -339,7 +343,7 @@ mod tests {
 
     #[test]
     fn ambiguous_mapping_is_refused() {
-        for wrong in [
+        for invalid in [
             "service/{name}=dns:{name}-*.corp",
             "service/{name}=spiffe://corp/x",
             "service/cart=spiffe://corp/{name}",
@@ -348,8 +352,8 @@ mod tests {
             "operator/ann",
             "operator/=spiffe://corp/x",
         ] {
-            let refused = RoleMapping::new(&"dns:a".into(), &[wrong.to_owned()]);
-            assert!(refused.is_err(), "{wrong}");
+            let rejected = RoleMapping::new(&"dns:a".into(), &[invalid.to_owned()]);
+            assert!(rejected.is_err(), "{invalid}");
         }
     }
 }

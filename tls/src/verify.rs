@@ -54,10 +54,10 @@ impl Expected {
                 found: identity,
                 expected: expected.to_string(),
             })),
-            Expected::Replica { roles, id } => match judge_replica(&identity, roles, *id) {
+            Expected::Replica { roles, id } => match check_replica(&identity, roles, *id) {
                 ReplicaVerdict::Accept => Ok(()),
                 ReplicaVerdict::CheckHostName => check_host(),
-                ReplicaVerdict::Refuse => Err(certificate_error(WrongIdentity {
+                ReplicaVerdict::Reject => Err(certificate_error(WrongIdentity {
                     found: identity,
                     expected: match id {
                         Some(id) => format!("replica {id}"),
@@ -76,12 +76,12 @@ enum ReplicaVerdict {
     /// The identity does not decide. The certificate must be valid for the host name.
     CheckHostName,
     /// The server is refused, whatever host names its certificate has.
-    Refuse,
+    Reject,
 }
 
 /// Decides whether a server with `identity` may be the replica `expected_id`, or any replica if
 /// `expected_id` is `None`.
-fn judge_replica(
+fn check_replica(
     identity: &Identity,
     roles: &RoleMapping,
     expected_id: Option<u64>,
@@ -94,7 +94,7 @@ fn judge_replica(
             if expected_id.is_none() || expected_id == Some(id) {
                 ReplicaVerdict::Accept
             } else {
-                ReplicaVerdict::Refuse
+                ReplicaVerdict::Reject
             }
         }
 
@@ -104,17 +104,17 @@ fn judge_replica(
             // A certificate that was issued for a reader is refused. It may have a host name too,
             // and its owner could then pose as the registry.
             if matches!(RoleMapping::builtin(identity), Some(Role::Reader(_))) {
-                return ReplicaVerdict::Refuse;
+                return ReplicaVerdict::Reject;
             }
             // A host name does not prove the number of a replica.
             if expected_id.is_some() {
-                return ReplicaVerdict::Refuse;
+                return ReplicaVerdict::Reject;
             }
             ReplicaVerdict::CheckHostName
         }
 
         // Services, operators, named readers and all other roles are known not to be replicas.
-        Some(_) => ReplicaVerdict::Refuse,
+        Some(_) => ReplicaVerdict::Reject,
     }
 }
 
@@ -269,7 +269,7 @@ impl Revoked {
 
 /// How long a client with an expired certificate is remembered after its last attempt. gRPC clients
 /// try again after two minutes at most.
-const EXPIRED_REMEMBERED_FOR: Duration = Duration::from_secs(180);
+const EXPIRED_RETENTION: Duration = Duration::from_secs(180);
 
 /// The maximum number of clients with an expired certificate that are remembered.
 const EXPIRED_CLIENTS_MAX: usize = 1_000;
@@ -277,7 +277,7 @@ const EXPIRED_CLIENTS_MAX: usize = 1_000;
 /// The clients that were refused because the grace period of their certificate is over. Clones
 /// share the map.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Expired(Arc<Mutex<HashMap<Identity, ExpiredClient>>>);
+pub(crate) struct ExpiredClients(Arc<Mutex<HashMap<Identity, ExpiredClient>>>);
 
 #[derive(Debug)]
 struct ExpiredClient {
@@ -289,11 +289,11 @@ struct ExpiredClient {
 
 impl ExpiredClient {
     fn is_recent(&self) -> bool {
-        self.last_attempt.elapsed() < EXPIRED_REMEMBERED_FOR
+        self.last_attempt.elapsed() < EXPIRED_RETENTION
     }
 }
 
-impl Expired {
+impl ExpiredClients {
     fn add(&self, certificate: Certificate) {
         let mut clients = self.lock();
         clients.retain(|_, client| client.is_recent());
@@ -343,23 +343,23 @@ pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
     pub(crate) max_grace: Duration,
     pub(crate) revoked: Revoked,
-    pub(crate) expired: Expired,
+    pub(crate) expired: ExpiredClients,
     /// The result of the first step, which the second step enforces.
-    pub(crate) verdict: OnceLock<Result<Certificate, Refusal>>,
+    pub(crate) verdict: OnceLock<Result<Certificate, Rejection>>,
     /// Receives the identity of a client that has proven its key, but whose certificate has expired
     /// or was revoked.
-    pub(crate) refused_identity: Arc<OnceLock<Identity>>,
+    pub(crate) rejected_identity: Arc<OnceLock<Identity>>,
 }
 
 /// Why a client is refused.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct Rejection {
     error: Error,
     /// The certificate, if its only fault is that it has expired or was revoked.
     certificate: Option<Certificate>,
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for Rejection {
     fn from(error: Error) -> Self {
         Self {
             error,
@@ -375,7 +375,7 @@ impl ClientVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Certificate, Refusal> {
+    ) -> Result<Certificate, Rejection> {
         let verify_at = |time| {
             self.inner
                 .verify_client_cert(end_entity, intermediates, time)
@@ -395,12 +395,12 @@ impl ClientVerifier {
                     .into_iter()
                     .any(|expiry| expiry < now && verify_at(expiry).is_ok());
             let certificate = if was_valid { certificate.ok() } else { None };
-            return Err(Refusal { error, certificate });
+            return Err(Rejection { error, certificate });
         }
 
         let certificate = certificate?;
         if self.revoked.contains(&certificate.identity) {
-            Err(Refusal {
+            Err(Rejection {
                 error: CertificateError::Revoked.into(),
                 certificate: Some(certificate),
             })
@@ -417,24 +417,24 @@ impl ClientVerifier {
                 self.expired.remove(&certificate.identity);
                 Ok(())
             }
-            Some(Err(refusal)) => {
-                self.record_refusal(refusal);
-                Err(refusal.error.clone())
+            Some(Err(rejection)) => {
+                self.record_rejection(rejection);
+                Err(rejection.error.clone())
             }
             // rustls checks a signature only after `verify_client_cert` has stored a verdict.
             None => Ok(()),
         }
     }
 
-    fn record_refusal(&self, refusal: &Refusal) {
-        let Some(certificate) = &refusal.certificate else {
+    fn record_rejection(&self, rejection: &Rejection) {
+        let Some(certificate) = &rejection.certificate else {
             return;
         };
-        self.refused_identity
+        self.rejected_identity
             .get_or_init(|| certificate.identity.clone());
 
         // The list of expired clients shows who needs a new certificate. A revoked client does not.
-        if refusal.error != CertificateError::Revoked.into() {
+        if rejection.error != CertificateError::Revoked.into() {
             self.expired.add(certificate.clone());
         }
     }
@@ -456,7 +456,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         match self.verify(end_entity, intermediates, now) {
-            Err(Refusal {
+            Err(Rejection {
                 error,
                 certificate: None,
             }) => Err(error),
@@ -476,7 +476,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        // This is never called, because `Loaded::server_config` allows only TLS 1.3. To allow TLS
+        // This is never called, because `LoadedCredentials::server_config` allows only TLS 1.3. To allow TLS
         // 1.2, call `enforce_verdict` here too, or expired and revoked certificates are accepted.
         self.inner
             .verify_tls12_signature(message, certificate, signature)

@@ -52,8 +52,8 @@ fn uri_cannot_look_like_a_dns_name() {
         "urn:ann",
         "spiffe://corp/x\u{1b}[2J",
     ] {
-        let refused = identity(&[uri], &["cart.corp"]).expect_err(uri);
-        assert!(refused.contains("its URI"), "{refused}");
+        let rejected = identity(&[uri], &["cart.corp"]).expect_err(uri);
+        assert!(rejected.contains("its URI"), "{rejected}");
     }
 }
 

@@ -83,11 +83,11 @@ impl<'a> Cluster<'a> {
         self.addresses.push(own);
         let server = self.spawn_with(index, |data| backend.learner_command(&self.addresses, data));
         self.servers.push(server?);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // It fails until the learner listens.
         while let Err(error) = backend.add_learner(first, learner).await {
             self.servers[index].check()?;
-            if begun.elapsed() > START_TIMEOUT {
+            if started_at.elapsed() > START_TIMEOUT {
                 return Err(error);
             }
             sleep(POLL_INTERVAL).await;
@@ -96,10 +96,10 @@ impl<'a> Cluster<'a> {
     }
 
     async fn wait_until_ready(&mut self, index: usize) -> Result<()> {
-        let (begun, address) = (Instant::now(), self.addresses[index][0]);
+        let (started_at, address) = (Instant::now(), self.addresses[index][0]);
         while !self.backend.is_ready(address).await {
             self.servers[index].check()?;
-            if begun.elapsed() > START_TIMEOUT {
+            if started_at.elapsed() > START_TIMEOUT {
                 let what = format!("the start of {} {}", self.backend.name(), index + 1);
                 return Err(Error::Timeout(what, START_TIMEOUT));
             }

@@ -53,7 +53,7 @@ impl Backend for Null {
     }
 
     async fn is_ready(&self, address: SocketAddr) -> bool {
-        trimtab::answers(address, None).await
+        trimtab::is_responsive(address, None).await
     }
 
     async fn connect(&self, options: &ConnectionOptions) -> Result<Arc<dyn Client>> {

@@ -140,7 +140,7 @@ impl Backend for Trimtab {
     }
 
     async fn is_ready(&self, address: SocketAddr) -> bool {
-        answers(address, self.credentials()).await
+        is_responsive(address, self.credentials()).await
     }
 
     async fn status(&self, address: SocketAddr) -> Result<Status> {
@@ -204,7 +204,7 @@ pub(super) async fn single(address: SocketAddr, tls: Option<&Credentials>) -> Re
 }
 
 /// Whether a server with Trimtab's API responds to a read request.
-pub(super) async fn answers(address: SocketAddr, tls: Option<&Credentials>) -> bool {
+pub(super) async fn is_responsive(address: SocketAddr, tls: Option<&Credentials>) -> bool {
     let Ok(channels) = single(address, tls).await else {
         return false;
     };

@@ -25,9 +25,9 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let (instances, callers) = (trial.profile.fleet, trial.profile.watchers / 2);
     let cluster = trial.start(1).await?;
     let writer = cluster.connect(CONNECTIONS).await?;
-    let old = (0..instances).map(|number| Instance::of_service(SERVICE, number));
+    let old = (0..instances).map(|number| Instance::for_service(SERVICE, number));
     let old = register_all(&writer, old, TTL).await?;
-    let canary = Instance::of_service(SERVICE, 2 * instances).in_group(1);
+    let canary = Instance::for_service(SERVICE, 2 * instances).in_group(1);
     writer.register(0, &canary, TTL).await?;
     writer.shift(SERVICE, 5_000).await?;
     let mut options = cluster.connection_options(callers);
@@ -41,7 +41,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut watchers = watchers.await?;
 
     let duration = INTERVAL.mul_f64(instances as f64);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let replace = |(number, old)| replace(&writer, number, old, instances + number);
     let replacements = try_join_all(old.iter().enumerate().map(replace));
     let rollback = async {
@@ -49,7 +49,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         // From the planned time, so that a load generator that is late does not hide a delay.
         let revision = writer.shift(SERVICE, 10_000).await?;
         watchers.wait_for_revision(revision).await?;
-        Ok::<_, Error>(begun.elapsed().saturating_sub(duration / 2))
+        Ok::<_, Error>(started_at.elapsed().saturating_sub(duration / 2))
     };
     let (replacements, rollback) = tokio::try_join!(replacements, rollback)?;
 
@@ -68,10 +68,10 @@ async fn replace(
     old: &Lease,
     new: usize,
 ) -> Result<Duration> {
-    let (begun, wait) = (Instant::now(), INTERVAL.mul_f64(number as f64));
+    let (started_at, wait) = (Instant::now(), INTERVAL.mul_f64(number as f64));
     sleep(wait).await;
-    let new = Instance::of_service(SERVICE, new).in_group(1);
+    let new = Instance::for_service(SERVICE, new).in_group(1);
     writer.register(number, &new, TTL).await?;
     writer.deregister(number, old).await?;
-    Ok(begun.elapsed().saturating_sub(wait))
+    Ok(started_at.elapsed().saturating_sub(wait))
 }

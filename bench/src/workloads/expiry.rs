@@ -39,7 +39,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
             let name = service_name("expiry", service);
             let numbers = numbers.clone();
             // Each instance has its own address.
-            numbers.map(move |number| Instance::of_service(&name, service * PER_SERVICE + number))
+            numbers.map(move |number| Instance::for_service(&name, service * PER_SERVICE + number))
         })
     };
     let staying = instances(EXPIRING_PER_SERVICE..PER_SERVICE);
@@ -89,7 +89,7 @@ fn spawn_others(others: &mut BackgroundLoad, client: &Arc<dyn Client>, number: u
     others.repeat("registration", POLL_INTERVAL, move |instance| {
         let (client, instance) = (
             own.clone(),
-            Instance::of_service(&name, number * PER_SERVICE + instance % PER_SERVICE),
+            Instance::for_service(&name, number * PER_SERVICE + instance % PER_SERVICE),
         );
         async move {
             let _failed = client.register(1, &instance, TTL).await;

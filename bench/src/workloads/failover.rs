@@ -30,7 +30,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 /// A completed write.
 #[derive(Clone, Copy)]
 struct Write {
-    begun: Instant,
+    started_at: Instant,
     ended: Instant,
     has_succeeded: bool,
 }
@@ -68,9 +68,11 @@ async fn fail(
         in_flight: JoinSet::new(),
         ended: Vec::new(),
     };
-    let begun = Instant::now();
-    writes.send_until(|_| begun.elapsed() >= WARM_UP).await?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
+    writes
+        .send_until(|_| started_at.elapsed() >= WARM_UP)
+        .await?;
+    let started_at = Instant::now();
     match case {
         KILLED => cluster.servers[leader].kill(),
         _ => cluster.servers[leader].freeze()?,
@@ -79,7 +81,7 @@ async fn fail(
     let is_over = |writes: &[Write]| {
         let recovered = recovery(failed, writes);
         recovered.is_some_and(|at| at.elapsed() >= STABLE_TIME)
-            || begun.elapsed() > RECOVERY_TIMEOUT
+            || started_at.elapsed() > RECOVERY_TIMEOUT
     };
     writes.send_until(is_over).await?;
     let recovered = recovery(failed, &writes.ended);
@@ -87,7 +89,7 @@ async fn fail(
         let what = format!("writing again: {case}");
         Error::Timeout(what, RECOVERY_TIMEOUT)
     })?;
-    Ok(recovered - begun)
+    Ok(recovered - started_at)
 }
 
 struct Writes {
@@ -117,10 +119,10 @@ impl Writes {
         let instance = Instance::new(&self.prefix, number);
         let client = self.client.clone();
         self.in_flight.spawn(async move {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let write = timeout(WRITE_TIMEOUT, client.register(number, &instance, TTL)).await;
             Write {
-                begun,
+                started_at,
                 ended: Instant::now(),
                 has_succeeded: matches!(write, Ok(Ok(_))),
             }
@@ -131,11 +133,11 @@ impl Writes {
 /// The time of recovery: the first successful response to a write that was sent after the last
 /// failed write. Ignores writes that were sent before `failed`.
 fn recovery(failed: Instant, writes: &[Write]) -> Option<Instant> {
-    let after = || writes.iter().filter(|write| write.begun >= failed);
+    let after = || writes.iter().filter(|write| write.started_at >= failed);
     let failures = after().filter(|write| !write.has_succeeded);
-    let last_failure = failures.map(|write| write.begun).max();
+    let last_failure = failures.map(|write| write.started_at).max();
     let successes = after().filter(|write| write.has_succeeded);
-    let lasting = successes.filter(|write| last_failure.is_none_or(|at| write.begun >= at));
+    let lasting = successes.filter(|write| last_failure.is_none_or(|at| write.started_at >= at));
     lasting.map(|write| write.ended).min()
 }
 
@@ -147,8 +149,8 @@ async fn wait_until_writable(cluster: &Cluster<'_>, server: usize) -> Result<()>
         let client = cluster.connect_with(&options).await?;
         client.register(0, &instance, TTL).await
     };
-    let begun = Instant::now();
-    while begun.elapsed() < RECOVERY_TIMEOUT {
+    let started_at = Instant::now();
+    while started_at.elapsed() < RECOVERY_TIMEOUT {
         if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, write()).await {
             return Ok(());
         }
@@ -165,8 +167,8 @@ mod tests {
     fn recovery_is_the_first_success_after_the_last_failure() {
         let failed = Instant::now();
         let at = |millis| failed + Duration::from_millis(millis);
-        let write = |begun, ended, has_succeeded| Write {
-            begun: at(begun),
+        let write = |started_at, ended, has_succeeded| Write {
+            started_at: at(started_at),
             ended: at(ended),
             has_succeeded,
         };

@@ -58,7 +58,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let (herd, runtime) = (herd.collect(), CallerRuntime::start()?);
 
     let client = cluster.connect(CONNECTIONS).await?;
-    let watched = (0..SERVICE_INSTANCES).map(|number| Instance::of_service(SERVICE, number));
+    let watched = (0..SERVICE_INSTANCES).map(|number| Instance::for_service(SERVICE, number));
     register_all(&client, watched, TTL).await?;
     let leases = (0..live).map(|number| Instance::new("live", number));
     let leases = register_all(&client, leases, LIVE_TTL).await?;
@@ -66,11 +66,11 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut keepalives: JoinSet<()> = streams.into_iter().map(keep_alive).collect();
     let (_, before) = cluster.leader().await?;
 
-    let (cpu_before, begun) = (cluster.cpu(), Instant::now());
+    let (cpu_before, started_at) = (cluster.cpu(), Instant::now());
     let mut slowest_write = Duration::ZERO;
     let measure = async {
         let connected = runtime.enter(connect(herd)).await?;
-        let (took, cpu_connected) = (begun.elapsed(), cluster.cpu());
+        let (took, cpu_connected) = (started_at.elapsed(), cluster.cpu());
         // A lease that missed its keepalives at the last moment ends in this time.
         sleep(LIVE_TTL).await;
         Ok::<_, Error>((connected, took, cpu_connected))
@@ -103,7 +103,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 
 /// Sends keepalives as often as the client crate does, until a lease is lost.
 async fn keep_alive(mut stream: Box<dyn KeepaliveStream>) {
-    while stream.extend_all().await.is_ok() {
+    while stream.renew_all().await.is_ok() {
         sleep(LIVE_TTL / 3).await;
     }
 }
@@ -112,11 +112,11 @@ async fn keep_alive(mut stream: Box<dyn KeepaliveStream>) {
 async fn write(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
     let mut number = 0;
     loop {
-        let (begun, instance) = (Instant::now(), Instance::new("written", number));
+        let (started_at, instance) = (Instant::now(), Instance::new("written", number));
         if let Err(error) = client.register(number, &instance, TTL).await {
             return error;
         }
-        *slowest = begun.elapsed().max(*slowest);
+        *slowest = started_at.elapsed().max(*slowest);
         number += 1;
         sleep(WRITE_INTERVAL).await;
     }
@@ -125,9 +125,9 @@ async fn write(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
 /// Returns when each caller has the view of the service. Also returns the number of failed
 /// attempts.
 async fn connect(herd: Vec<ConnectionOptions>) -> Result<(Vec<Box<dyn Watcher>>, usize)> {
-    let (begun, count) = (tokio::time::Instant::now(), herd.len());
+    let (started_at, count) = (tokio::time::Instant::now(), herd.len());
     let tasks = herd.into_iter().enumerate().map(|(number, options)| {
-        let start = begun + ARRIVAL.mul_f64(number as f64 / count as f64);
+        let start = started_at + ARRIVAL.mul_f64(number as f64 / count as f64);
         tokio::spawn(async move {
             sleep_until(start).await;
             watch(&options, format!("caller-{number}")).await

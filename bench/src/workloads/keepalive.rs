@@ -24,14 +24,14 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
 
     let streams = open(&*client, &leases, STREAMS).await?;
     let log_before = log_index(&cluster).await?;
-    let (cpu_before, begun) = (cluster.cpu(), Instant::now());
+    let (cpu_before, started_at) = (cluster.cpu(), Instant::now());
     let mut tasks = JoinSet::new();
     for mut stream in streams {
         let count = leases.len().div_ceil(STREAMS);
         tasks.spawn(async move {
             let mut extended = 0;
-            while begun.elapsed() < duration {
-                stream.extend_all().await?;
+            while started_at.elapsed() < duration {
+                stream.renew_all().await?;
                 extended += count;
             }
             Ok::<_, Error>(extended)
@@ -42,7 +42,7 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
         extended += ended.map_err(Error::other("a keepalive stream"))??;
     }
     let extended = extended as f64;
-    trial.record(&case, RATE, extended / begun.elapsed().as_secs_f64());
+    trial.record(&case, RATE, extended / started_at.elapsed().as_secs_f64());
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64();
     trial.record(&case, "server CPU of each, us", cpu * 1e6 / extended);
     if let (Some(before), Some(after)) = (log_before, log_index(&cluster).await?) {
@@ -72,6 +72,6 @@ pub(super) async fn open(
         .enumerate()
         .map(|(number, part)| client.open_keepalives(number, part));
     let mut streams = try_join_all(opened).await?;
-    try_join_all(streams.iter_mut().map(|stream| stream.extend_all())).await?;
+    try_join_all(streams.iter_mut().map(|stream| stream.renew_all())).await?;
     Ok(streams)
 }

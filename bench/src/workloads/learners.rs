@@ -33,7 +33,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     options.addresses = vec![options.addresses[leader]];
     let writer = cluster.connect_with(&options).await?;
     let instances =
-        (0..PER_SERVICE).map(|number| Instance::of_service(SERVICE, number).in_group(number % 2));
+        (0..PER_SERVICE).map(|number| Instance::for_service(SERVICE, number).in_group(number % 2));
     register_all(&writer, instances, TTL).await?;
     measure(&mut trial, WITHOUT, &cluster, leader, &writer).await?;
 
@@ -68,7 +68,7 @@ async fn measure(
         let learners = cluster.servers[VOTERS..].iter().map(Process::cpu).sum();
         [cluster.servers[leader].cpu(), learners]
     };
-    let (before, begun) = (cpu(), Instant::now());
+    let (before, started_at) = (cpu(), Instant::now());
     let (mut ticks, mut revision) = (interval(WRITE_INTERVAL), 0);
     let prefix = case.replace(' ', "-");
     for number in 0..trial.profile.writes {
@@ -82,7 +82,7 @@ async fn measure(
             writer.register(0, &instance, TTL).await?;
         }
     }
-    let (after, elapsed) = (cpu(), begun.elapsed());
+    let (after, elapsed) = (cpu(), started_at.elapsed());
     let percent = |at: usize| {
         100.0
             * after[at]

@@ -6,8 +6,8 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use trimtab_load::findings::Evidence;
-use trimtab_load::last_minutes::{LastMinutes, LongWindows};
 use trimtab_load::load::Load;
+use trimtab_load::recent_history::{LongWindows, RecentHistory};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_registry::command::{Change, Command, Register, ServiceShift, Shift, Target};
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
@@ -57,32 +57,32 @@ fn measure(services: usize) -> Setup<Duration> {
             &service_name("long-windows", number).parse()?,
         )?;
     }
-    let requests = requests_of_period()?;
+    let requests = requests_per_period()?;
 
-    let mut last_minutes = LastMinutes::default();
+    let mut recent_history = RecentHistory::default();
     let mut added = Duration::ZERO;
     for period in 1..=FILLING_PERIODS + MEASURED_PERIODS {
         let now_ms = period * PERIOD_MS;
-        let began = thread_cpu();
-        last_minutes.expire(now_ms);
+        let started = thread_cpu();
+        recent_history.expire(now_ms);
         for service in registry.services() {
-            last_minutes.add(
+            recent_history.add(
                 service.name().as_str(),
                 now_ms - PERIOD_MS..now_ms,
                 &requests,
             );
         }
-        last_minutes.follow_switches(&registry, now_ms);
+        recent_history.track_switches(&registry, now_ms);
         if period <= FILLING_PERIODS {
             continue;
         }
 
-        evaluate(&registry, &requests, Some(&last_minutes), now_ms);
-        let with = thread_cpu().saturating_sub(began);
+        evaluate(&registry, &requests, Some(&recent_history), now_ms);
+        let with = thread_cpu().saturating_sub(started);
 
-        let began = thread_cpu();
+        let started = thread_cpu();
         evaluate(&registry, &requests, None, now_ms);
-        let without = thread_cpu().saturating_sub(began);
+        let without = thread_cpu().saturating_sub(started);
         added += with.saturating_sub(without);
     }
     Ok(added)
@@ -91,12 +91,12 @@ fn measure(services: usize) -> Setup<Duration> {
 fn evaluate(
     registry: &Registry,
     recent: &ServiceLoad,
-    last_minutes: Option<&LastMinutes>,
+    recent_history: Option<&RecentHistory>,
     now_ms: u64,
 ) {
     for service in registry.services() {
         let Some(view) = service.view() else { continue };
-        let long = last_minutes.map_or_else(LongWindows::default, |requests| {
+        let long = recent_history.map_or_else(LongWindows::default, |requests| {
             requests.windows(service, now_ms)
         });
         let evidence = Evidence {
@@ -104,7 +104,7 @@ fn evaluate(
             recent,
             long: &long,
             is_settled: true,
-            raised: &[],
+            firing: &[],
         };
         black_box(evidence.findings());
     }
@@ -112,7 +112,7 @@ fn evaluate(
 
 /// Each instance fails 2% of its calls. That raises no alarm, but it is enough for the windows to
 /// look at each instance, which is most of their work.
-fn requests_of_period() -> Setup<ServiceLoad> {
+fn requests_per_period() -> Setup<ServiceLoad> {
     let mut load = Load {
         requests: REQUESTS_PER_INSTANCE,
         errors: REQUESTS_PER_INSTANCE / 50,

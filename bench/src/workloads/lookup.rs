@@ -17,7 +17,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let cluster = trial.start(1).await?;
     let options = cluster.connection_options(CONNECTIONS);
     let client = cluster.connect_with(&options).await?;
-    let instances = (0..INSTANCES).map(|number| Instance::of_service(SERVICE, number));
+    let instances = (0..INSTANCES).map(|number| Instance::for_service(SERVICE, number));
     register_all(&client, instances, TTL).await?;
     let found = client.lookup(0, SERVICE).await?.count()?;
     if found != INSTANCES {

@@ -36,25 +36,25 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let last = service_name("memory", count / PER_SERVICE - 1);
     drop(client);
     cluster.servers[0].kill();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     cluster.restart(0)?;
     while !has_all(&cluster, &last).await {
-        if begun.elapsed() > RESTART_TIMEOUT {
+        if started_at.elapsed() > RESTART_TIMEOUT {
             return Err(Error::Timeout("a restart".to_owned(), RESTART_TIMEOUT));
         }
         sleep(POLL_INTERVAL).await;
     }
-    trial.record(&case, RESTART, begun.elapsed().as_secs_f64());
+    trial.record(&case, RESTART, started_at.elapsed().as_secs_f64());
     Ok(())
 }
 
 async fn stable_memory(cluster: &Cluster<'_>) -> u64 {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut before = cluster.memory();
     loop {
         sleep(STABLE_TIME).await;
         let now = cluster.memory();
-        if now.abs_diff(before) < STABLE_BYTES || begun.elapsed() > STABLE_TIMEOUT {
+        if now.abs_diff(before) < STABLE_BYTES || started_at.elapsed() > STABLE_TIMEOUT {
             return now;
         }
         before = now;

@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 pub(crate) const FEW: &str = "10 endpoints";
 pub(crate) const MANY: &str = "1000 endpoints";
 pub(crate) const TIME: &str = "least loaded, ns";
-pub(crate) const PART_OF_REQUEST: &str = "least loaded, % of a single call";
-pub(crate) const RULES_PART_OF_REQUEST: &str = "16 rules, % of a single call";
+pub(crate) const REQUEST_FRACTION: &str = "least loaded, % of a single call";
+pub(crate) const RULES_REQUEST_FRACTION: &str = "16 rules, % of a single call";
 /// CPU time of the caller for a call over a tonic channel.
 pub(crate) const CHANNEL: &str = "tonic channel, us";
 /// CPU time of the caller for an HTTP call with reqwest alone.
@@ -85,8 +85,8 @@ fn measure(rounds: usize) -> Result<Measured> {
     let rows = [
         (FEW, TIME, among_few),
         (MANY, TIME, among_many),
-        (MANY, PART_OF_REQUEST, among_many * 100.0 / call),
-        (MANY, RULES_PART_OF_REQUEST, with_rules * 100.0 / call),
+        (MANY, REQUEST_FRACTION, among_many * 100.0 / call),
+        (MANY, RULES_REQUEST_FRACTION, with_rules * 100.0 / call),
     ];
     measured.extend(rows.map(|(case, metric, value)| (case.to_owned(), metric, value)));
     Ok(measured)
@@ -111,9 +111,9 @@ fn timer(mut pick: impl FnMut() + 'static) -> Timer {
     Box::new(move || {
         // The other cases have replaced its data in the processor's caches.
         (0..PICKS_PER_ROUND).for_each(|_| pick());
-        let begun = thread_cpu();
+        let started_at = thread_cpu();
         (0..PICKS_PER_ROUND).for_each(|_| pick());
-        (thread_cpu() - begun).as_nanos() as f64 / PICKS_PER_ROUND as f64
+        (thread_cpu() - started_at).as_nanos() as f64 / PICKS_PER_ROUND as f64
     })
 }
 

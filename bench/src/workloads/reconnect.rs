@@ -22,7 +22,7 @@ pub(crate) const CASE: &str = "a third of the watchers";
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut cluster = trial.start(REPLICAS).await?;
     let writer = cluster.connect(1).await?;
-    let instances = (0..2).map(|number| Instance::of_service(SERVICE, number));
+    let instances = (0..2).map(|number| Instance::for_service(SERVICE, number));
     register_all(&writer, instances, TTL).await?;
     let (leader, _) = cluster.leader().await?;
     let moved = trial.profile.watchers / REPLICAS;
@@ -35,13 +35,13 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         open.push(watchers::open(&client, &format!("watcher-{index}"), SERVICE, moved).await?);
     }
     cluster.servers[leader].kill();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut options = cluster.connection_options(moved);
     options.addresses.remove(leader);
     let client = cluster.connect_with(&options).await?;
     let name = format!("watcher-{leader}");
     let back = watchers::open(&Arc::clone(&client), &name, SERVICE, moved).await?;
-    trial.record(CASE, TIME, begun.elapsed().as_secs_f64());
+    trial.record(CASE, TIME, started_at.elapsed().as_secs_f64());
     drop((open, back));
     Ok(())
 }

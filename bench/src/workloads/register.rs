@@ -42,7 +42,7 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
         let numbers = number * PER_SERVICE..(number + 1) * PER_SERVICE;
         let instances: Vec<_> = numbers.map(|index| Instance::new("many", index)).collect();
         let client = client.clone();
-        async move { client.register_many(worker, &instances, TTL).await }
+        async move { client.register_batch(worker, &instances, TTL).await }
     };
     let done = closed_loop(&cluster, MANY_IN_FLIGHT, duration, many).await?;
     let case = format!("{}, {PER_SERVICE} in one call", replicas(servers));

@@ -27,7 +27,7 @@ const PER_GROUP: usize = 10;
 /// Number of calls in flight while the services are registered.
 const PREPARING_IN_FLIGHT: usize = 16;
 /// How long a rollout may take to judge its first calls.
-const JUDGED_WITHIN: Duration = Duration::from_secs(30);
+const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A service, with the instances of its control and those of its canary.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ impl Service {
         let name = service_name("rollouts", number);
         let groups = [0, 1].map(|group| {
             let first = (2 * number + group) * PER_GROUP;
-            let instance = |number| Instance::of_service(&name, number).in_group(group);
+            let instance = |number| Instance::for_service(&name, number).in_group(group);
             (first..first + PER_GROUP).map(instance).collect()
         });
         Self { name, groups }
@@ -64,9 +64,9 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     for service in &services {
         start(&mut client, service, profile.rollout_step).await?;
     }
-    wait_until_judged(&mut client, &services).await?;
+    wait_until_analyzed(&mut client, &services).await?;
     let with = leader_cpu(&cluster, profile.rollout_duration).await?;
-    wait_until_judged(&mut client, &services).await?;
+    wait_until_analyzed(&mut client, &services).await?;
     if let Some(ended) = callers.try_join_next() {
         ended.map_err(Error::other("a caller"))??;
     }
@@ -82,7 +82,7 @@ async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {
     let register = |number: usize| async move {
         // The first group of a service gets all calls.
         for group in &services[number].groups {
-            client.register_many(number, group, TTL).await?;
+            client.register_batch(number, group, TTL).await?;
         }
         Ok(())
     };
@@ -114,16 +114,16 @@ async fn start(
 }
 
 /// Waits until each rollout has judged calls. Fails if one is not progressing: it would cost less.
-async fn wait_until_judged(
+async fn wait_until_analyzed(
     client: &mut RolloutsClient<Channel>,
     services: &[Service],
 ) -> Result<()> {
     for service in services {
-        let begun = Instant::now();
-        while !is_judged(client, &service.name).await? {
-            if begun.elapsed() > JUDGED_WITHIN {
+        let started_at = Instant::now();
+        while !is_analyzed(client, &service.name).await? {
+            if started_at.elapsed() > ANALYSIS_TIMEOUT {
                 let what = format!("the first interval of {}", service.name);
-                return Err(Error::Timeout(what, JUDGED_WITHIN));
+                return Err(Error::Timeout(what, ANALYSIS_TIMEOUT));
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -131,7 +131,7 @@ async fn wait_until_judged(
     Ok(())
 }
 
-async fn is_judged(client: &mut RolloutsClient<Channel>, service: &str) -> Result<bool> {
+async fn is_analyzed(client: &mut RolloutsClient<Channel>, service: &str) -> Result<bool> {
     let key = Some(Key::Service(service.to_owned()));
     let response = client.get_rollout(GetRolloutRequest { key }).await;
     let response = response.map_err(Error::call("getting a rollout"))?;
@@ -149,10 +149,10 @@ async fn is_judged(client: &mut RolloutsClient<Channel>, service: &str) -> Resul
 async fn leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
     let (leader, _) = cluster.leader().await?;
     let process = &cluster.servers[leader];
-    let (before, begun) = (process.total_cpu()?, Instant::now());
+    let (before, started_at) = (process.total_cpu()?, Instant::now());
     sleep(duration).await;
     let used = process.total_cpu()?.saturating_sub(before);
-    let percent = 100.0 * used.as_secs_f64() / begun.elapsed().as_secs_f64();
+    let percent = 100.0 * used.as_secs_f64() / started_at.elapsed().as_secs_f64();
     if cluster.leader().await?.0 != leader {
         let message = "the leader changed during the measurement";
         return Err(Error::Other(message.to_owned()));

@@ -72,7 +72,7 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
     let writer = cluster.connect(1).await?;
     let service = format!("watch-x{}", case.instances);
     let instances = (0..case.instances)
-        .map(|number| Instance::of_service(&service, number).in_group(number % 2));
+        .map(|number| Instance::for_service(&service, number).in_group(number % 2));
     register_all(&writer, instances, TTL).await?;
 
     let options = cluster.connection_options(case.watchers.div_ceil(WATCHERS_PER_CONNECTION));
@@ -125,14 +125,14 @@ impl Changes<'_> {
     /// watcher has it, in milliseconds. A change of weights also waits for all acks.
     async fn make(&mut self, number: u32) -> Result<f64> {
         let (case, client, service) = (self.case, &self.client, &self.service);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let arrived = async {
             self.watchers.wait_for_changes(number.into()).await?;
-            Ok(begun.elapsed().as_secs_f64() * 1e3)
+            Ok(started_at.elapsed().as_secs_f64() * 1e3)
         };
         let acknowledged = async {
             if case.change == Change::Instance {
-                let mut instance = Instance::of_service(service, 0);
+                let mut instance = Instance::for_service(service, 0);
                 instance.pod = pod_name(service, case.instances + number as usize);
                 return client.register(0, &instance, TTL).await.map(drop);
             }

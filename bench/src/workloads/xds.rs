@@ -30,7 +30,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         let cluster = Cluster::start(trial.backend, 1, &directory).await?;
         let writer = cluster.connect(1).await?;
         let instances = (0..PER_SERVICE)
-            .map(|number| Instance::of_service(SERVICE, number).in_group(number % 2));
+            .map(|number| Instance::for_service(SERVICE, number).in_group(number % 2));
         register_all(&writer, instances, TTL).await?;
         writer.shift(SERVICE, 5_000).await?;
 
@@ -53,10 +53,10 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
         let mut last_watcher = Vec::new();
         for number in 1..=trial.profile.changes {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             writer.shift(SERVICE, 5_000 + 100 * number).await?;
             watchers.wait_for_changes(number.into()).await?;
-            last_watcher.push(begun.elapsed().as_secs_f64() * 1e3);
+            last_watcher.push(started_at.elapsed().as_secs_f64() * 1e3);
             sleep(pause).await;
         }
         let changes = f64::from(trial.profile.changes);

@@ -33,11 +33,11 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct AuthArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// List the connected clients: identity, role, and end of the certificate
     Clients(clients::ClientsArgs),
     /// Close all connections of an identity, refuse new ones, and remove its instances
@@ -69,7 +69,7 @@ struct IdentityArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct Restored {
+struct RestoreReport {
     identity: String,
     /// False if the identity was not revoked.
     changed: bool,
@@ -79,7 +79,7 @@ struct Restored {
 struct Revoked {
     identity: String,
     #[serde(flatten)]
-    ended: RevokeResponse,
+    response: RevokeResponse,
     warnings: Vec<String>,
 }
 
@@ -87,11 +87,11 @@ struct Revoked {
 const INSTANCES_MAX: usize = 10;
 
 pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliError> {
-    match &args.verb {
-        Verb::Revoke(RevokeArgs { args, force }) => revoke(args, *force, context).await,
-        Verb::Restore(args) => restore(args, context).await,
-        Verb::Clients(args) => clients::run(args, context).await,
-        Verb::Revoked => {
+    match &args.command {
+        Command::Revoke(RevokeArgs { args, force }) => revoke(args, *force, context).await,
+        Command::Restore(args) => restore(args, context).await,
+        Command::Clients(args) => clients::run(args, context).await,
+        Command::Revoked => {
             let revoked = context.admin.revoked().await?;
             context
                 .output
@@ -102,7 +102,7 @@ pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliErr
 
 async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(), CliError> {
     let identity = args.identity.to_string();
-    let ended = admin_for(&args.author, context)
+    let response = admin_for(&args.author, context)
         .revoke(&identity, force)
         .await?;
 
@@ -112,11 +112,11 @@ async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(
         Ok(status) => status.replicas,
         Err(_) => Vec::new(),
     };
-    let warnings = revocation_warnings(&identity, &ended, &replicas);
+    let warnings = revocation_warnings(&identity, &response, &replicas);
 
     let revoked = Revoked {
         identity,
-        ended,
+        response,
         warnings,
     };
     context.output.result(&revoked, describe)?;
@@ -127,17 +127,17 @@ async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(
 /// Returns the reasons why a revocation may not have the intended effect.
 fn revocation_warnings(
     identity: &str,
-    ended: &RevokeResponse,
+    response: &RevokeResponse,
     replicas: &[ReplicaStatus],
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    if ended.changed && ended.connections == 0 && ended.instance_count == 0 {
+    if response.changed && response.connections == 0 && response.instance_count == 0 {
         warnings.push(format!("no client with this identity was connected, and it had registered no instance. If it is misspelled: trimtab auth restore {identity}"));
     }
     if replicas.iter().any(|replica| replica.accepts_plaintext) {
         warnings.push("the owner can still connect without TLS, and then has all rights. To end that, restart all replicas without --allow-plaintext".to_owned());
     }
-    if ended.is_replica {
+    if response.is_replica {
         warnings.push("clients that start from now on still take the owner for a replica, until its certificate ends. Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace the CA".to_owned());
     }
     for replica in replicas.iter().filter(|replica| !replica.reachable) {
@@ -152,7 +152,7 @@ async fn restore(args: &IdentityArgs, context: &Context) -> Result<(), CliError>
         .restore(args.identity.as_str())
         .await?;
 
-    let restored = Restored {
+    let restored = RestoreReport {
         identity: args.identity.to_string(),
         changed,
     };
@@ -179,15 +179,15 @@ fn admin_for(author: &AuthorArgs, context: &Context) -> AdminClient {
 
 fn describe(revoked: &Revoked) -> String {
     let Revoked {
-        identity, ended, ..
+        identity, response, ..
     } = revoked;
-    if !ended.changed {
+    if !response.changed {
         return format!("{identity} is already revoked\n");
     }
 
-    let mut instances = ended.instances.clone();
+    let mut instances = response.instances.clone();
     instances.truncate(INSTANCES_MAX);
-    let more = (ended.instance_count as usize).saturating_sub(instances.len());
+    let more = (response.instance_count as usize).saturating_sub(instances.len());
     if more > 0 {
         instances.push(format!("and {more} more"));
     }
@@ -195,8 +195,8 @@ fn describe(revoked: &Revoked) -> String {
     let colon = if instances.is_empty() { "" } else { ": " };
     format!(
         "{identity} is revoked\nclosed connections: {}\nremoved instances: {}{colon}{}\n",
-        ended.connections,
-        ended.instance_count,
+        response.connections,
+        response.instance_count,
         instances.join(", ")
     )
 }

@@ -7,7 +7,7 @@ use std::{env, io};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use trimtab_tls::credentials::{self, CA_FILE, GRACE_MAX};
-use trimtab_tls::issue::{Authority, Issued, OpenDirectory};
+use trimtab_tls::issue::{Authority, IssuedCertificate, OpenDirectory};
 use trimtab_tls::{Credentials, Role, RoleMapping, TlsError};
 
 use crate::args::{GlobalArgs, positive_duration};
@@ -34,7 +34,7 @@ Examples:
   trimtab cert show certs/replica-1";
 
 /// The default lifetime of a certificate that does not replace an earlier one.
-const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
+const LIFETIME_DEFAULT: Duration = Duration::from_secs(90 * 86_400);
 
 /// Names by which every replica can be verified. gRPC's own xDS clients need one name for all
 /// replicas.
@@ -43,11 +43,11 @@ const COMMON_HOSTS: [&str; 4] = ["trimtab", "localhost", "127.0.0.1", "::1"];
 #[derive(Debug, Args)]
 pub(crate) struct CertArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Make a CA, and certificates for all replicas and for you
     Cluster(ClusterArgs),
     /// Print the Secrets for the Helm chart, and make a certificate for you. Repeat it to renew
@@ -131,7 +131,7 @@ fn parse_host(text: &str) -> Result<String, &'static str> {
 
 /// The description of a certificate directory, as the commands print it.
 #[derive(Debug, Serialize)]
-struct Described {
+struct CertificateInfo {
     directory: String,
     identity: String,
     /// The built-in role of the identity. `None` if the replicas need a --role-mapping for this
@@ -149,11 +149,11 @@ struct Described {
 }
 
 pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
-    match &args.verb {
-        Verb::Cluster(args) => cluster(args, output),
-        Verb::Kubernetes(args) => kubernetes::run(args, output),
-        Verb::Issue(args) => issue_to_directory(args, output),
-        Verb::Show(args) => match args.directory.as_deref().or(global.tls_dir()) {
+    match &args.command {
+        Command::Cluster(args) => cluster(args, output),
+        Command::Kubernetes(args) => kubernetes::run(args, output),
+        Command::Issue(args) => issue_to_directory(args, output),
+        Command::Show(args) => match args.directory.as_deref().or(global.tls_dir()) {
             Some(directory) => show(directory, output),
             None => Err(CliError::new(
                 ErrorReason::Usage,
@@ -188,16 +188,16 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
     let lifetime = args
         .lifetime
         .or(previous_lifetime.filter(|lifetime| !lifetime.is_zero()))
-        .unwrap_or(LIFETIME);
+        .unwrap_or(LIFETIME_DEFAULT);
     let issued = issue(&authority, &args.role, &hosts, lifetime)?;
 
     let write_result = match previous_lifetime {
         Some(_) => issued.renew(out),
         None => issued.write(out),
     };
-    write_result.map_err(not_written(&args.out))?;
+    write_result.map_err(write_error(&args.out))?;
     if args.pkcs12 || out.join(pkcs12::KEY_STORE).exists() {
-        pkcs12::write(&issued, out).map_err(not_written(&args.out))?;
+        pkcs12::write(&issued, out).map_err(write_error(&args.out))?;
     }
 
     show(&args.out, output)
@@ -253,7 +253,7 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
         |name: String, role: &Role, hosts: &[String]| -> Result<(), CliError> {
             let directory = args.out.join(name);
             let issued = issue(&authority, role, hosts, args.lifetime)?;
-            issued.write(&directory).map_err(not_written(&directory))?;
+            issued.write(&directory).map_err(write_error(&directory))?;
             written.push(describe(&directory)?);
             Ok(())
         };
@@ -274,9 +274,9 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
             let role = certificate.role.as_deref().unwrap_or_default();
             text.push_str(&format!("{}: {role}, until {}\n", certificate.directory, certificate.expires_at));
         }
-        let yours = written.last().map_or("", |certificate| &certificate.directory);
+        let operator_directory = written.last().map_or("", |certificate| &certificate.directory);
         text + &format!(
-            "Start each replica with --tls and its directory. For yourself: export TRIMTAB_TLS={yours}\n"
+            "Start each replica with --tls and its directory. For yourself: export TRIMTAB_TLS={operator_directory}\n"
         )
     })
 }
@@ -287,7 +287,7 @@ pub(crate) fn issue(
     role: &Role,
     hosts: &[String],
     lifetime: Duration,
-) -> Result<Issued, CliError> {
+) -> Result<IssuedCertificate, CliError> {
     let issued = authority.issue(role, hosts, SystemTime::now(), lifetime);
     issued.map_err(|error| {
         let hosts = hosts.join(", ");
@@ -299,35 +299,35 @@ pub(crate) fn issue(
 }
 
 /// The error when the files of a certificate cannot be written.
-pub(crate) fn not_written(directory: &Path) -> impl FnOnce(io::Error) -> CliError {
+pub(crate) fn write_error(directory: &Path) -> impl FnOnce(io::Error) -> CliError {
     let directory = directory.display();
     move |error| CliError::new(ErrorReason::Failed, format!("{directory}: {error}"))
 }
 
 fn show(directory: &Path, output: Output) -> Result<(), CliError> {
-    let described = describe(directory)?;
-    output.result(&described, |described| {
-        let role = match &described.role {
+    let info = describe(directory)?;
+    output.result(&info, |info| {
+        let role = match &info.role {
             Some(role) => role.clone(),
             None => "none, unless the replicas have a --role-mapping for it".to_owned(),
         };
-        let expired = if described.expired { " (EXPIRED)" } else { "" };
-        let begins = match &described.valid_from {
-            Some(begins) => format!("begins     {begins} (NOT VALID YET)\n"),
+        let expired = if info.expired { " (EXPIRED)" } else { "" };
+        let valid_from = match &info.valid_from {
+            Some(valid_from) => format!("begins     {valid_from} (NOT VALID YET)\n"),
             None => String::new(),
         };
-        let cas = match described.ca_count {
+        let cas = match info.ca_count {
             1 => "1 CA, ends".to_owned(),
             cas => format!("{cas} CAs, its own ends"),
         };
         format!(
-            "directory  {}\nidentity   {}\nrole       {role}\n{begins}ends       {}{expired}\ntrusts     {cas} {}\n",
-            described.directory, described.identity, described.expires_at, described.ca_expires_at
+            "directory  {}\nidentity   {}\nrole       {role}\n{valid_from}ends       {}{expired}\ntrusts     {cas} {}\n",
+            info.directory, info.identity, info.expires_at, info.ca_expires_at
         )
     })
 }
 
-fn describe(directory: &Path) -> Result<Described, CliError> {
+fn describe(directory: &Path) -> Result<CertificateInfo, CliError> {
     let credentials = Credentials::load(directory, GRACE_MAX).map_err(invalid)?;
     let loaded = credentials.current();
     let certificate = loaded.certificate();
@@ -335,7 +335,7 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
     let role = RoleMapping::builtin(&certificate.identity);
     let expired = certificate.not_after < credentials::now();
 
-    Ok(Described {
+    Ok(CertificateInfo {
         directory: directory.display().to_string(),
         identity: certificate.identity.to_string(),
         role: role.map(|role| role.to_string()),
@@ -343,7 +343,7 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
         expired,
         valid_from: (loaded.valid_from() > credentials::now())
             .then(|| format_time(loaded.valid_from())),
-        ca_count: loaded.cas(),
+        ca_count: loaded.ca_count(),
         ca_expires_at: format_time(loaded.ca_not_after()),
     })
 }

@@ -106,7 +106,7 @@ impl Check {
         }
     }
 
-    fn sentence(&self) -> String {
+    fn full_message(&self) -> String {
         match self.advice.as_str() {
             "" => self.message.clone(),
             advice => format!("{}. {advice}", self.message),
@@ -114,12 +114,16 @@ impl Check {
     }
 
     fn text(&self) -> String {
-        let (sign, style) = match self.result {
+        let (symbol, style) = match self.result {
             Outcome::Passed => ("√", GOOD),
             Outcome::Warning => ("!", NOTICE),
             Outcome::Failed => ("×", BAD),
         };
-        wrapped(&format!("{sign} {}:", self.name), style, &self.sentence())
+        wrapped(
+            &format!("{symbol} {}:", self.name),
+            style,
+            &self.full_message(),
+        )
     }
 }
 
@@ -208,6 +212,6 @@ pub(crate) async fn warnings(context: &Context, service: &str) -> Vec<String> {
     service::checks(&status, &metrics)
         .into_iter()
         .filter(|check| check.result == Outcome::Failed)
-        .map(|check| check.sentence())
+        .map(|check| check.full_message())
         .collect()
 }

@@ -35,11 +35,11 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Show the status of each replica
     Status,
     /// Show the last 100 changes of replicas and revoked identities, and ended services, with
@@ -105,21 +105,21 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
         admin.with_author(&author.actor(), &author.reason)
     };
 
-    match &args.verb {
-        Verb::Status => show_status(context).await,
-        Verb::History => {
+    match &args.command {
+        Command::Status => show_status(context).await,
+        Command::History => {
             let status = admin.cluster_status().await?;
-            context.note_if_stale(status.possibly_stale);
+            context.warn_if_stale(status.possibly_stale);
             let changes = status.changes;
             context
                 .output
                 .result(&changes, |changes| history(changes, context.uses_tls))
         }
-        Verb::Add { address, author } => {
+        Command::Add { address, author } => {
             let added = admin_for(author).add_replica(address).await?;
             context.output.result(&added, added_text)
         }
-        Verb::Promote {
+        Command::Promote {
             id,
             replacing,
             author,
@@ -129,13 +129,13 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 changed_text(*id, "has a vote", change.changed, change.members())
             })
         }
-        Verb::Remove { id, force, author } => {
+        Command::Remove { id, force, author } => {
             let change = admin_for(author).remove_replica(*id, *force).await?;
             context.output.result(&change, |change| {
                 changed_text(*id, "is removed", change.changed, change.members())
             })
         }
-        Verb::Readmit {
+        Command::Readmit {
             id,
             address,
             author,
@@ -149,14 +149,14 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 changed_text(*id, "is readmitted", change.changed, change.members())
             })
         }
-        Verb::Transfer { id } => {
+        Command::Transfer { id } => {
             let leadership = admin.transfer_leadership(*id).await?;
-            let text = |answer: &TransferLeadershipResponse| {
-                format!("replica {} leads\n", answer.leader_id)
+            let text = |response: &TransferLeadershipResponse| {
+                format!("replica {} leads\n", response.leader_id)
             };
             context.output.result(&leadership, text)
         }
-        Verb::Finalize => {
+        Command::Finalize => {
             let finalized = admin.finalize_upgrade().await?;
             context.output.result(&finalized, |finalized| {
                 let version = finalized.cluster_version;
@@ -167,7 +167,7 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 }
             })
         }
-        Verb::TestWebhook => {
+        Command::TestWebhook => {
             let sent = admin.test_webhook().await?;
             context.output.result(&sent, |sent| {
                 format!(
@@ -191,7 +191,7 @@ async fn show_status(context: &Context) -> Result<(), CliError> {
         )
         .hint("start the replicas that are down, with their own data directories"));
     }
-    context.note_if_stale(status.possibly_stale);
+    context.warn_if_stale(status.possibly_stale);
     Ok(())
 }
 
@@ -212,16 +212,18 @@ fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
 /// them may already be made.
 fn readmission_error(error: Error) -> CliError {
     match &error {
-        Error::Deadline { .. } => CliError::new(ErrorReason::OutcomeUnknown, error.to_string())
-            .hint("repeat the command: it continues where it ended"),
+        Error::DeadlineExceeded { .. } => {
+            CliError::new(ErrorReason::OutcomeUnknown, error.to_string())
+                .hint("repeat the command: it continues where it ended")
+        }
         _ => error.into(),
     }
 }
 
 fn added_text(added: &AddReplicaResponse) -> String {
     let id = added.id;
-    let what = format!("at {} is a member", added.address);
-    let mut text = changed_text(id, &what, added.changed, added.members());
+    let description = format!("at {} is a member", added.address);
+    let mut text = changed_text(id, &description, added.changed, added.members());
     if added.members().learners.contains(&id) {
         text.push_str(&format!(
             "it has no vote. To give it one: trimtab cluster promote {id}\n"
@@ -230,7 +232,7 @@ fn added_text(added: &AddReplicaResponse) -> String {
     text
 }
 
-fn changed_text(id: u64, what: &str, changed: bool, members: &Members) -> String {
+fn changed_text(id: u64, description: &str, changed: bool, members: &Members) -> String {
     let already = if changed { "" } else { " already" };
     let ids = |ids: &[u64]| {
         ids.iter()
@@ -240,7 +242,7 @@ fn changed_text(id: u64, what: &str, changed: bool, members: &Members) -> String
     };
 
     let mut text = format!(
-        "replica {id} {what}{already}; {} vote",
+        "replica {id} {description}{already}; {} vote",
         ids(&members.voters)
     );
     if !members.learners.is_empty() {

@@ -19,7 +19,7 @@ use crate::args::GlobalArgs;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
-use crate::signals::asked_to_stop;
+use crate::signals::shutdown_requested;
 
 mod proxy;
 
@@ -35,7 +35,7 @@ Examples:
   trimtab console --no-open --listen 127.0.0.1:7099    from a laptop: ssh -L 7099:localhost:7099";
 
 /// The time that a browser has to read the file with the address.
-const OPEN_WITHIN: Duration = Duration::from_secs(60);
+const REDIRECT_FILE_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct ConsoleArgs {
@@ -71,10 +71,10 @@ pub(crate) async fn run(
 
     let (url, serving) = start(global.replicas()?, listen).await?;
     let ready = Ready { url };
-    let stop = asked_to_stop()?;
+    let stop = shutdown_requested()?;
     output.line(&ready, |ready| format!("{}\n", ready.url))?;
     output.note("open this address in a browser. Ctrl-C ends the proxy");
-    if !args.no_open && output.is_attended() {
+    if !args.no_open && output.is_interactive() {
         tokio::spawn(open_browser(ready.url));
     }
 
@@ -114,7 +114,7 @@ pub(crate) async fn start(
 /// printed.
 async fn open_browser(url: String) -> io::Result<()> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].map(env::var_os) != [None, None];
-    let program = match env::consts::OS {
+    let opener = match env::consts::OS {
         "macos" => "open",
         "windows" => "explorer",
         _ if has_display => "xdg-open",
@@ -127,13 +127,13 @@ async fn open_browser(url: String) -> io::Result<()> {
     let redirect = format!(r#"<meta http-equiv="refresh" content="0;url={url}">"#);
     tokio::fs::write(&page, redirect).await?;
 
-    let mut command = Command::new(program);
+    let mut command = Command::new(opener);
     command.arg(page.path()).stdin(Stdio::null());
     command
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
     // The file is removed when `page` is dropped, so the browser needs time to read it.
-    sleep(OPEN_WITHIN).await;
+    sleep(REDIRECT_FILE_LIFETIME).await;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! `trimtab demo`: runs a small shop on this machine, and ships good and bad releases of it.
 //!
-//! [`story`] is the demo. Replicas, servers and callers are processes that [`processes`] starts:
+//! [`scenario`] is the demo. Replicas, servers and callers are processes that [`processes`] starts:
 //! this program, as `serve`, `demo server` and `demo caller`.
 
 mod caller;
@@ -9,10 +9,10 @@ mod faults;
 mod playground;
 mod processes;
 mod requests;
+mod scenario;
 mod screen;
 mod server;
 mod stdin;
-mod story;
 
 use std::time::Duration;
 
@@ -20,12 +20,12 @@ use clap::{Args, Subcommand};
 
 use self::processes::Processes;
 use self::requests::SharedRequests;
+use self::scenario::{Report, Scenario};
 use self::screen::Screen;
-use self::story::{Report, Story};
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
-use crate::signals::asked_to_stop;
+use crate::signals::shutdown_requested;
 
 pub(crate) const EXAMPLES: &str = "\
 Starts a registry and a shop of three services on this machine, and tells one story in about two
@@ -69,12 +69,12 @@ pub(crate) struct DemoArgs {
     requests_per_second: u32,
 
     #[command(subcommand)]
-    part: Option<Part>,
+    component: Option<Component>,
 }
 
 /// The programs that the demo starts. They also run alone.
 #[derive(Debug, Subcommand)]
-enum Part {
+enum Component {
     /// Run instances of a release, with planted faults
     #[command(after_help = server::EXAMPLES)]
     Server(server::ServerArgs),
@@ -88,14 +88,14 @@ pub(crate) async fn run(
     global: &GlobalArgs,
     output: Output,
 ) -> Result<(), CliError> {
-    match &args.part {
-        Some(Part::Server(args)) => return server::run(args, global).await,
-        Some(Part::Caller(args)) => return caller::run(args, global).await,
+    match &args.component {
+        Some(Component::Server(args)) => return server::run(args, global).await,
+        Some(Component::Caller(args)) => return caller::run(args, global).await,
         None => {}
     }
 
-    let stopped = asked_to_stop()?;
-    let has_tls = global.makes_certificates();
+    let stopped = shutdown_requested()?;
+    let has_tls = global.generates_certificates();
     let mut processes = Processes::new(has_tls)?;
 
     let interrupted = "stopped on request; nothing is left running or behind";
@@ -109,7 +109,7 @@ pub(crate) async fn run(
     };
 
     // The processes are ended even after an error. If both fail, the error of the demo is shown.
-    let cleanup_result = processes.clear().await;
+    let cleanup_result = processes.shutdown().await;
     let report = demo_result?;
     cleanup_result?;
 
@@ -134,19 +134,19 @@ impl DemoArgs {
         output: Output,
     ) -> Result<Option<Report>, CliError> {
         if self.keep_running {
-            playground::stay(self.requests_per_second, processes, output).await?;
+            playground::run(self.requests_per_second, processes, output).await?;
             return Ok(None);
         }
 
         let requests = SharedRequests::default();
         let screen = Screen::open(requests.clone());
         let pause = if self.fast { PAUSE_FAST } else { PAUSE };
-        let story = Story {
+        let scenario = Scenario {
             processes,
             screen: &screen,
             requests,
             pause,
         };
-        story.tell(self.requests_per_second).await.map(Some)
+        scenario.run(self.requests_per_second).await.map(Some)
     }
 }

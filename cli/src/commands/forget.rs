@@ -94,7 +94,7 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
 /// Returns the services that have had no instance for at least `time`.
 async fn unused_services(context: &Context, time: Duration) -> Result<Vec<String>, CliError> {
     let overview = context.admin.describe_all().await?;
-    context.note_if_stale(overview.possibly_stale);
+    context.warn_if_stale(overview.possibly_stale);
 
     Ok(overview
         .services

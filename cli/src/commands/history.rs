@@ -6,8 +6,8 @@ use trimtab_proto::v1::{ChangeKind, RouteChange};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::format::{author, format_age};
-use crate::output::route::sides;
-use crate::output::table::{NOTHING, PLAIN, wrapped};
+use crate::output::route::before_and_after;
+use crate::output::table::{PLACEHOLDER, PLAIN, wrapped};
 
 pub(crate) const EXAMPLES: &str = "\
 The newest change comes first. The registry keeps the last 100 changes of the route, and the last
@@ -29,7 +29,7 @@ pub(crate) struct HistoryArgs {
 
 pub(crate) async fn run(args: &HistoryArgs, context: &Context) -> Result<(), CliError> {
     let history = context.admin.history(&args.service, args.limit).await?;
-    context.note_if_stale(history.possibly_stale);
+    context.warn_if_stale(history.possibly_stale);
     context
         .output
         .result(&history.changes, |changes| text(changes, context.uses_tls))
@@ -44,18 +44,19 @@ fn text(changes: &[RouteChange], uses_tls: bool) -> String {
         .unwrap_or_default();
 
     let entry = |change: &RouteChange| {
-        let what = match sides(change) {
+        let description = match before_and_after(change) {
             _ if !change.subject.is_empty() => change.subject.clone(),
-            (before, after) if before == NOTHING => after,
+            (before, after) if before == PLACEHOLDER => after,
             (before, after) => format!("{before} -> {after}"),
         };
-        let what = format!("{}: {what}", kind(change));
+        let description = format!("{}: {description}", kind(change));
         let when = format_age(change.at());
         let author = author(uses_tls, &change.identity, &change.actor, &change.reason);
 
         let revision = format!("{:>width$} ", change.revision);
         let indent = " ".repeat(width + 1);
-        wrapped(&revision, PLAIN, &what) + &wrapped(&indent, PLAIN, &format!("{when}{author}"))
+        wrapped(&revision, PLAIN, &description)
+            + &wrapped(&indent, PLAIN, &format!("{when}{author}"))
     };
     changes.iter().map(entry).collect()
 }

@@ -33,11 +33,11 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct InstanceArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Send an instance no new calls, whatever status it reports
     Drain {
         #[command(flatten)]
@@ -72,10 +72,10 @@ struct Instance {
 }
 
 pub(crate) async fn run(args: &InstanceArgs, context: &Context) -> Result<(), CliError> {
-    let (instance, adjustment) = match &args.verb {
-        Verb::Drain { instance, limit } => (instance, Adjustment::Drain(*limit)),
-        Verb::Undrain(instance) => (instance, Adjustment::Undrain),
-        Verb::Capacity { instance, capacity } => (instance, Adjustment::Capacity(*capacity)),
+    let (instance, adjustment) = match &args.command {
+        Command::Drain { instance, limit } => (instance, Adjustment::Drain(*limit)),
+        Command::Undrain(instance) => (instance, Adjustment::Undrain),
+        Command::Capacity { instance, capacity } => (instance, Adjustment::Capacity(*capacity)),
     };
     let args = &instance.change;
     let request = InstanceAdjustment {
@@ -87,18 +87,21 @@ pub(crate) async fn run(args: &InstanceArgs, context: &Context) -> Result<(), Cl
 
     let send =
         async |options: &ChangeOptions| context.admin.adjust_instance(&request, options).await;
-    let made = change::make(context, args, send, table).await?;
+    let submitted = change::submit(context, args, send, table).await?;
 
     let services = std::slice::from_ref(&request.service);
-    let check = async || check_holds(context, &request).await;
-    made.follow(context, args, services, check).await
+    let check = async || check_in_effect(context, &request).await;
+    submitted.confirm(context, args, services, check).await
 }
 
 /// Fails if another adjustment of the instance has replaced this adjustment.
-async fn check_holds(context: &Context, made: &InstanceAdjustment) -> Result<(), CliError> {
-    let admin = context.admin.clone().with_deadline(replaced::ASK_WITHIN);
-    let id = &made.instance_id;
-    let status = admin.describe(&made.service).await;
+async fn check_in_effect(
+    context: &Context,
+    submitted: &InstanceAdjustment,
+) -> Result<(), CliError> {
+    let admin = context.admin.clone().with_timeout(replaced::CHECK_TIMEOUT);
+    let id = &submitted.instance_id;
+    let status = admin.describe(&submitted.service).await;
     let instances = status.map(|status| status.instances).unwrap_or_default();
     // If the registry does not answer or the instance is not registered, nothing shows that the
     // adjustment was replaced. So the check passes.
@@ -106,12 +109,12 @@ async fn check_holds(context: &Context, made: &InstanceAdjustment) -> Result<(),
         return Ok(());
     };
 
-    let holds = match made.adjustment {
+    let is_in_effect = match submitted.adjustment {
         Adjustment::Drain(_) => current.drained_by_operator,
         Adjustment::Undrain => !current.drained_by_operator,
         Adjustment::Capacity(capacity) => current.capacity_override == capacity,
     };
-    if holds {
+    if is_in_effect {
         return Ok(());
     }
 

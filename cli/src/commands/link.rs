@@ -25,13 +25,13 @@ use trimtab_registry::source::SourceName;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
 use crate::logging::{self, LogFormat};
-use crate::signals::asked_to_stop;
+use crate::signals::shutdown_requested;
 
 mod import;
 mod release;
 mod sync;
 
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How often the link asks which services allow it.
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
@@ -65,12 +65,12 @@ struct Link {
     /// The name of the link as a source, such as `link.west`.
     name: String,
     /// What to import, by service.
-    wanted: watch::Sender<BTreeMap<String, Wanted>>,
+    desired: watch::Sender<BTreeMap<String, DesiredImport>>,
 }
 
 /// What the link wants the local registry to have for one service.
 #[derive(Clone, Debug, Default)]
-struct Wanted {
+struct DesiredImport {
     /// The instances to import. `None` until the other registry has answered.
     instances: Option<InstanceSet>,
     /// Why these instances may be old.
@@ -90,29 +90,29 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
     if let Some(credentials) = global.credentials()? {
         remote_replicas = remote_replicas.with_tls(&credentials);
     }
-    let here = AdminClient::new(local_replicas.clone());
-    let there = AdminClient::new(remote_replicas);
+    let local = AdminClient::new(local_replicas.clone());
+    let remote = AdminClient::new(remote_replicas);
 
     logging::start("info", LogFormat::Text)?;
-    let stopped = asked_to_stop()?;
+    let stopped = shutdown_requested()?;
     let link = Link {
         name,
-        wanted: watch::Sender::default(),
+        desired: watch::Sender::default(),
     };
 
     let work = async {
         // The first write removes the imports of all other services, so the list of allowed
         // services must be known before the writer starts.
-        let (allowed_tx, allowed_rx) = watch::channel(link.allowed_services(&here).await?);
+        let (allowed_tx, allowed_rx) = watch::channel(link.allowed_services(&local).await?);
         link.set_services(&allowed_rx.borrow());
 
         // These four tasks run for as long as the link works. A task returns only with an error
         // that a retry cannot cure, and that error ends the command.
         let error = tokio::select! {
-            error = link.follow_list(&here, &allowed_tx) => error,
-            never = link.import_all(allowed_rx, &here, &there) => match never {},
-            error = sync::keep_writing(&link, local_replicas, global) => error,
-            error = refuse_own_registry(&args.from, &here, &there) => error,
+            error = link.poll_allowed_services(&local, &allowed_tx) => error,
+            never = link.import_all(allowed_rx, &local, &remote) => match never {},
+            error = sync::run_writer(&link, local_replicas, global) => error,
+            error = reject_self_link(&args.from, &local, &remote) => error,
         };
         Err(error)
     };
@@ -124,9 +124,9 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
 
 /// Returns only if both clients reach the same registry. The other region may be unreachable at the
 /// start, so this runs beside the imports.
-async fn refuse_own_registry(from: &str, here: &AdminClient, there: &AdminClient) -> CliError {
+async fn reject_self_link(from: &str, local: &AdminClient, remote: &AdminClient) -> CliError {
     loop {
-        match tokio::try_join!(here.cluster_id(), there.cluster_id()) {
+        match tokio::try_join!(local.cluster_id(), remote.cluster_id()) {
             Ok((local_id, remote_id)) if local_id == remote_id => {
                 let message = format!("--from {from} names the registry of this region");
                 return CliError::new(ErrorReason::InvalidArgument, message)
@@ -134,7 +134,7 @@ async fn refuse_own_registry(from: &str, here: &AdminClient, there: &AdminClient
             }
             // The registries differ, as they should. Returning would end the link.
             Ok(_) => return std::future::pending().await,
-            Err(_) => sleep(RETRY_AFTER).await,
+            Err(_) => sleep(RETRY_BACKOFF).await,
         }
     }
 }
@@ -142,9 +142,9 @@ async fn refuse_own_registry(from: &str, here: &AdminClient, there: &AdminClient
 impl Link {
     /// Returns the services that allow this link. Retries until the local registry answers, unless
     /// it denies the permission.
-    async fn allowed_services(&self, here: &AdminClient) -> Result<BTreeSet<String>, CliError> {
+    async fn allowed_services(&self, local: &AdminClient) -> Result<BTreeSet<String>, CliError> {
         loop {
-            match here.sources().await {
+            match local.sources().await {
                 Ok(list) => {
                     let services = list
                         .allowed
@@ -159,20 +159,20 @@ impl Link {
                     warn!(%error, "the local registry does not answer, and the link tries again")
                 }
             }
-            sleep(RETRY_AFTER).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
     /// Polls the services that allow the link, and publishes each change on `allowed_tx`. Returns
     /// only if the link may not read the list any more.
-    async fn follow_list(
+    async fn poll_allowed_services(
         &self,
-        here: &AdminClient,
+        local: &AdminClient,
         allowed_tx: &watch::Sender<BTreeSet<String>>,
     ) -> CliError {
         loop {
             sleep(LIST_INTERVAL).await;
-            match self.allowed_services(here).await {
+            match self.allowed_services(local).await {
                 Ok(services) if services == *allowed_tx.borrow() => {}
                 Ok(services) => {
                     self.set_services(&services);
@@ -185,10 +185,10 @@ impl Link {
 
     fn set_services(&self, services: &BTreeSet<String>) {
         info!(?services, "these services allow the link");
-        self.wanted.send_modify(|wanted| {
-            wanted.retain(|service, _| services.contains(service));
+        self.desired.send_modify(|desired| {
+            desired.retain(|service, _| services.contains(service));
             for service in services {
-                wanted.entry(service.clone()).or_default();
+                desired.entry(service.clone()).or_default();
             }
         });
     }
@@ -198,8 +198,8 @@ impl Link {
     async fn import_all(
         &self,
         mut allowed_rx: watch::Receiver<BTreeSet<String>>,
-        here: &AdminClient,
-        there: &AdminClient,
+        local: &AdminClient,
+        remote: &AdminClient,
     ) -> Infallible {
         let mut imports = FuturesUnordered::new();
         let mut running = BTreeMap::<String, AbortHandle>::new();
@@ -215,7 +215,7 @@ impl Link {
             for service in services {
                 running.entry(service.clone()).or_insert_with(|| {
                     let (import, handle) =
-                        abortable(async move { import::follow(self, &service, here, there).await });
+                        abortable(async move { import::run(self, &service, local, remote).await });
                     imports.push(import);
                     handle
                 });

@@ -15,7 +15,7 @@ use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::route;
-use crate::output::table::{Cell, FAINT, NOTICE, PLAIN, Table};
+use crate::output::table::{Cell, DIM, NOTICE, PLAIN, Table};
 
 pub(crate) const EXAMPLES: &str = "\
 Without settings, the command shows the policy, and names the connected callers that cannot obey
@@ -53,7 +53,7 @@ struct Settings {
     /// How a caller chooses an instance of a group: the less loaded of two random ones, one after
     /// another, or by a key of the call
     #[arg(long, value_name = "HOW")]
-    balancing: Option<HowToBalance>,
+    balancing: Option<BalancingArg>,
 
     /// Prefer instances in the caller's zone, as far as their ready capacity allows
     #[arg(long, value_name = "WHEN")]
@@ -83,18 +83,18 @@ struct Settings {
     /// Which groups without weight get calls when no group with weight has a ready instance: none,
     /// standby groups, or standby and then dark groups. A group that was rolled back never does
     #[arg(long, value_name = "GROUPS")]
-    fallback: Option<FallbackGroups>,
+    fallback: Option<FallbackArg>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum FallbackGroups {
+enum FallbackArg {
     None,
     Standby,
     Dark,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum HowToBalance {
+enum BalancingArg {
     LeastLoaded,
     RoundRobin,
     ConsistentHash,
@@ -122,16 +122,16 @@ struct EjectAfter(Option<NonZeroU32>);
 struct WholePercent(u32);
 
 pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliError> {
-    if !args.settings.are_given() {
+    if !args.settings.is_any_set() {
         let route = context.admin.route(&args.service).await?;
-        context.note_if_stale(route.possibly_stale);
+        context.warn_if_stale(route.possibly_stale);
         context.output.result(&route, policy_text)?;
-        warn_of_unsupported(context, &args.service).await;
+        warn_unsupported(context, &args.service).await;
         return Ok(());
     }
 
     let edit = |current: &Route| ServiceShift {
-        policy: Some(args.settings.applied_to(route::policy(current))),
+        policy: Some(args.settings.apply_to(route::policy(current))),
         ..ServiceShift::new(&args.service, ShiftTarget::Keep)
     };
     // A policy gives no weight to any group, so there is no rolled-back group to retry.
@@ -140,7 +140,7 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
 }
 
 /// Names the connected callers that cannot obey a setting.
-async fn warn_of_unsupported(context: &Context, service: &str) {
+async fn warn_unsupported(context: &Context, service: &str) {
     let warnings = match context.admin.describe(service).await {
         Ok(status) => {
             let unsupported = status.unsupported.iter().map(unsupported);
@@ -176,7 +176,7 @@ fn policy_text(current: &GetRouteResponse) -> String {
         table.row([
             setting.into(),
             Cell::styled(value, style),
-            Cell::styled(default, FAINT),
+            Cell::styled(default, DIM),
         ]);
     }
 
@@ -191,7 +191,7 @@ fn policy_text(current: &GetRouteResponse) -> String {
 // === impl Settings ===
 
 impl Settings {
-    fn are_given(&self) -> bool {
+    fn is_any_set(&self) -> bool {
         self.defaults
             || self.balancing.is_some()
             || self.prefer_zone.is_some()
@@ -203,7 +203,7 @@ impl Settings {
             || self.fallback.is_some()
     }
 
-    fn applied_to(&self, current: Policy) -> Policy {
+    fn apply_to(&self, current: Policy) -> Policy {
         let mut policy = if self.defaults {
             Policy::default()
         } else {
@@ -226,11 +226,11 @@ impl Settings {
             policy.slow_start = duration;
         }
 
-        policy.outliers = self.applied_to_outliers(policy.outliers);
+        policy.outliers = self.apply_to_outliers(policy.outliers);
         policy
     }
 
-    fn applied_to_outliers(&self, mut outliers: OutlierPolicy) -> OutlierPolicy {
+    fn apply_to_outliers(&self, mut outliers: OutlierPolicy) -> OutlierPolicy {
         match self.eject_after {
             Some(EjectAfter(Some(failures))) => {
                 outliers.enabled = true;
@@ -249,22 +249,22 @@ impl Settings {
     }
 }
 
-impl From<FallbackGroups> for FallbackPolicy {
-    fn from(groups: FallbackGroups) -> Self {
+impl From<FallbackArg> for FallbackPolicy {
+    fn from(groups: FallbackArg) -> Self {
         match groups {
-            FallbackGroups::None => Self::None,
-            FallbackGroups::Standby => Self::Standby,
-            FallbackGroups::Dark => Self::Dark,
+            FallbackArg::None => Self::None,
+            FallbackArg::Standby => Self::Standby,
+            FallbackArg::Dark => Self::Dark,
         }
     }
 }
 
-impl From<HowToBalance> for Balancing {
-    fn from(how: HowToBalance) -> Balancing {
-        match how {
-            HowToBalance::LeastLoaded => Balancing::LeastLoaded,
-            HowToBalance::RoundRobin => Balancing::RoundRobin,
-            HowToBalance::ConsistentHash => Balancing::ConsistentHash,
+impl From<BalancingArg> for Balancing {
+    fn from(arg: BalancingArg) -> Balancing {
+        match arg {
+            BalancingArg::LeastLoaded => Balancing::LeastLoaded,
+            BalancingArg::RoundRobin => Balancing::RoundRobin,
+            BalancingArg::ConsistentHash => Balancing::ConsistentHash,
         }
     }
 }
@@ -283,14 +283,14 @@ impl FromStr for EjectAfter {
     }
 }
 
-/// Reads a positive number. Returns `None` if the text is `word`.
-fn number_or(text: &str, word: &str) -> Result<Option<NonZeroU32>, String> {
-    if text == word {
+/// Reads a positive number. Returns `None` if the text is `keyword`.
+fn number_or(text: &str, keyword: &str) -> Result<Option<NonZeroU32>, String> {
+    if text == keyword {
         return Ok(None);
     }
     text.parse()
         .map(Some)
-        .map_err(|_| format!("write a positive number, or {word}"))
+        .map_err(|_| format!("write a positive number, or {keyword}"))
 }
 
 impl FromStr for SlowStart {
@@ -320,13 +320,13 @@ mod tests {
     use clap::Parser;
 
     #[derive(Debug, Parser)]
-    struct Probe {
+    struct TestCli {
         #[command(flatten)]
         settings: Settings,
     }
 
     fn read(flags: &[&str]) -> Result<Settings, String> {
-        Probe::try_parse_from(std::iter::once("probe").chain(flags.iter().copied()))
+        TestCli::try_parse_from(std::iter::once("probe").chain(flags.iter().copied()))
             .map(|probe| probe.settings)
             .map_err(|error| error.to_string())
     }
@@ -352,7 +352,7 @@ mod tests {
                 .flat_map(|(setting, value)| [format!("--{setting}"), value])
                 .collect();
             let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-            assert_eq!(read(&flags).unwrap().applied_to(from), to);
+            assert_eq!(read(&flags).unwrap().apply_to(from), to);
         }
     }
 

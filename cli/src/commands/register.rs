@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::output::format::format_duration;
 use crate::output::{Output, queue};
 use crate::registration_args::RegistrationArgs;
-use crate::signals::asked_to_stop;
+use crate::signals::shutdown_requested;
 
 pub(crate) const EXAMPLES: &str = "\
 Registers the instance and sends its keepalives. On Ctrl-C, or when its group is torn down, the
@@ -29,7 +29,7 @@ Examples:
   trimtab register catalog v42 127.0.0.1:9003 --metadata build=1234 --ttl 5s";
 
 /// If the registry does not answer within this time, a warning is printed.
-const QUIET_START: Duration = Duration::from_secs(2);
+const STARTUP_WARNING_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct RegisterArgs {
@@ -71,13 +71,13 @@ pub(crate) async fn run(
         // process id.
         instance = instance.process_id(0);
     }
-    if let Some(within) = global.timeout {
-        instance = instance.startup_timeout(within);
+    if let Some(startup_timeout) = global.timeout {
+        instance = instance.startup_timeout(startup_timeout);
     }
 
     let starting = instance.start();
     tokio::pin!(starting);
-    let registration = match timeout(QUIET_START, &mut starting).await {
+    let registration = match timeout(STARTUP_WARNING_DELAY, &mut starting).await {
         Ok(started) => started?,
         Err(_) => {
             output.warn("the registry does not answer, trying again");
@@ -85,7 +85,7 @@ pub(crate) async fn run(
         }
     };
 
-    let stopped = asked_to_stop()?;
+    let stopped = shutdown_requested()?;
     tokio::pin!(stopped);
 
     let registered = Registered {
@@ -100,11 +100,11 @@ pub(crate) async fn run(
             registered.id, registered.service, registered.group, registered.address
         )
     })?;
-    if output.is_attended() {
+    if output.is_interactive() {
         output.note("sending keepalives; Ctrl-C deregisters it");
     }
 
-    let mut is_away = false;
+    let mut is_unavailable = false;
     let mut is_drained = false;
     loop {
         tokio::select! {
@@ -122,12 +122,12 @@ pub(crate) async fn run(
                 is_drained = false;
                 output.note("this instance is no longer drained");
             }
-            reason = registration.registry_away(), if !is_away => {
-                is_away = true;
+            reason = registration.registry_unavailable(), if !is_unavailable => {
+                is_unavailable = true;
                 output.warn(&format!("the registry does not answer, trying again: {reason}"));
             }
-            () = registration.registry_back(), if is_away => {
-                is_away = false;
+            () = registration.registry_available(), if is_unavailable => {
+                is_unavailable = false;
                 output.note("the registry answers again");
             }
         }

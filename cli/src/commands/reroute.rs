@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde::Serialize;
-use trimtab_admin::change::{ServiceShift, ShiftTarget, WHOLE_BASIS_POINTS};
+use trimtab_admin::change::{ServiceShift, ShiftTarget, TOTAL_BASIS_POINTS};
 use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, GroupWeight, Route};
 
 use crate::args::RecordArgs;
@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_duration};
 use crate::output::route::{self, route_line};
-use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, Table};
+use crate::output::table::{BAD, Cell, GOOD, NOTICE, PLACEHOLDER, Table};
 
 pub(crate) const EXAMPLES: &str = "\
 After a restore, a route is as old as the backup. This command gives each service the newest route
@@ -86,14 +86,14 @@ enum Outcome {
 
 pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), CliError> {
     let statuses = describe(args, context).await?;
-    context.note_if_stale(statuses.iter().any(|status| status.possibly_stale));
-    if let Some(left) = statuses
+    context.warn_if_stale(statuses.iter().any(|status| status.possibly_stale));
+    if let Some(remaining) = statuses
         .iter()
         .filter_map(DescribeResponse::registers_within)
         .max()
     {
         let message = "instances are still registering after the restore; nothing was changed";
-        let hint = format!("repeat the command in {}", format_duration(left));
+        let hint = format!("repeat the command in {}", format_duration(remaining));
         return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
     }
 
@@ -114,12 +114,12 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     // An error is returned only now, so that the report shows which services were changed.
     change_result?;
 
-    let is_open = |rerouted: &&Rerouted| !matches!(rerouted.result, Outcome::Rerouted { .. });
-    match report.services.iter().filter(is_open).count() {
+    let is_unresolved = |rerouted: &&Rerouted| !matches!(rerouted.result, Outcome::Rerouted { .. });
+    match report.services.iter().filter(is_unresolved).count() {
         0 => Ok(()),
-        open => Err(CliError::new(
+        unresolved => Err(CliError::new(
             ErrorReason::Rejected,
-            format!("services not changed: {}", format_count(open as u64)),
+            format!("services not changed: {}", format_count(unresolved as u64)),
         )),
     }
 }
@@ -211,7 +211,7 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     let ready: BTreeMap<String, u32> = status
         .groups
         .iter()
-        .filter(|group| can_take_requests(group))
+        .filter(|group| can_serve(group))
         .map(|group| (group.name.clone(), group.ready))
         .collect();
 
@@ -247,14 +247,14 @@ fn switch_to_only_ready_group(route: &Route, ready: &BTreeMap<String, u32>) -> O
 
     Outcome::Rerouted {
         to: Route {
-            weights: vec![GroupWeight::new(group, WHOLE_BASIS_POINTS)],
+            weights: vec![GroupWeight::new(group, TOTAL_BASIS_POINTS)],
             bucket_order: vec![group.clone()],
             ..route.clone()
         },
     }
 }
 
-fn can_take_requests(group: &GroupStatus) -> bool {
+fn can_serve(group: &GroupStatus) -> bool {
     group.ready > 0
         && matches!(
             group.state(),
@@ -283,7 +283,7 @@ fn text(report: &Report) -> String {
 
 fn ready_cell(ready: &BTreeMap<String, u32>) -> Cell {
     if ready.is_empty() {
-        return NOTHING.into();
+        return PLACEHOLDER.into();
     }
     let groups: Vec<String> = ready
         .iter()

@@ -34,7 +34,7 @@ pub(crate) async fn run(args: &ResolveArgs, context: &Context) -> Result<(), Cli
         .resolve(&args.service, args.linearizable)
         .await?;
     context.output.result(&view, table)?;
-    context.note_if_stale(view.possibly_stale);
+    context.warn_if_stale(view.possibly_stale);
     Ok(())
 }
 
@@ -68,10 +68,10 @@ fn table(view: &ServiceView) -> String {
         if has_tls {
             row.push(instance.tls_identity.clone().into());
         }
-        table.row_of(row);
+        table.row_from_vec(row);
     }
 
-    let policy = route::unusual(view.route());
+    let policy = route::non_default_policy(view.route());
     format!(
         "{}: {}, revision {}, route set by revision {}\n{}{}{}",
         view.service,
@@ -79,7 +79,7 @@ fn table(view: &ServiceView) -> String {
         view.revision,
         view.route_revision,
         rules::lines(view.route()),
-        policy.map_or(String::new(), |unusual| format!("policy: {unusual}\n")),
+        policy.map_or(String::new(), |overrides| format!("policy: {overrides}\n")),
         table.render()
     )
 }

@@ -69,9 +69,9 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
     let send = async |options: &ChangeOptions| {
         let outcome = context.admin.rollback(&targets, options).await?;
         for change in &outcome.changes {
-            let goes = if outcome.dry_run { "would go" } else { "go" };
+            let verb = if outcome.dry_run { "would go" } else { "go" };
             let route = route_line(change.after());
-            let note = format!("the calls to {} {goes} to {route}", change.service);
+            let note = format!("the calls to {} {verb} to {route}", change.service);
             context.output.note(&note);
         }
         Ok(outcome)
@@ -80,23 +80,23 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
 
     // Open calls are also reported after a wait that has timed out, because a caller that hangs
     // has the most of them.
-    let is_made = match &result {
+    let is_applied = match &result {
         Ok(()) => true,
         Err(error) => error.reason() == ErrorReason::WaitTimeout,
     };
-    if is_made && args.change.waits() {
-        warn_of_in_flight_requests(context, &services).await;
+    if is_applied && args.change.should_wait() {
+        warn_in_flight_requests(context, &services).await;
     }
     result
 }
 
 /// Warns of calls that are still open to groups without weight. The rollback is already made, so
 /// it is no error if the registry does not answer in time.
-async fn warn_of_in_flight_requests(context: &Context, services: &[String]) {
+async fn warn_in_flight_requests(context: &Context, services: &[String]) {
     let admin = context
         .for_next_change()
         .admin
-        .with_deadline(replaced::ASK_WITHIN);
+        .with_timeout(replaced::CHECK_TIMEOUT);
     for service in services {
         if let Ok(status) = admin.describe(service).await {
             for note in in_flight_notes(&status) {
@@ -122,7 +122,7 @@ fn targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
             let message = "with --step or --to, name one service and no group";
             Err(CliError::new(ErrorReason::Usage, message))
         }
-        (words, None) => Ok(service_groups(words)?
+        (operands, None) => Ok(service_groups(operands)?
             .into_iter()
             .map(|(service, group)| RollbackTarget::new(service, Undo::Group(group.to_owned())))
             .collect()),

@@ -14,7 +14,7 @@ mod progress;
 mod screen;
 mod start;
 mod status;
-mod steer;
+mod update;
 mod wait;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -37,11 +37,11 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct RolloutArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Start to ship a release, of one service or of several at once
     #[command(after_help = start::EXAMPLES)]
     Start(Box<start::StartArgs>),
@@ -51,9 +51,9 @@ enum Verb {
     #[command(after_help = wait::EXAMPLES)]
     Wait(wait::WaitArgs),
     /// Stay at the current step. Failures still roll the release back
-    Pause(steer::SteerArgs),
+    Pause(update::UpdateArgs),
     /// End a pause. The step must still pass the analysis
-    Resume(steer::SteerArgs),
+    Resume(update::UpdateArgs),
     /// Make the next step now, whatever the analysis says
     Promote {
         /// Give the canary all calls now
@@ -61,25 +61,25 @@ enum Verb {
         all: bool,
 
         #[command(flatten)]
-        args: steer::MoveArgs,
+        args: update::TrafficUpdateArgs,
     },
     /// Roll the release back now, also if it is shipped: then GROUP is required
-    Abort(steer::MoveArgs),
+    Abort(update::TrafficUpdateArgs),
 }
 
 pub(crate) async fn run(args: &RolloutArgs, context: &Context) -> Result<(), CliError> {
-    match &args.verb {
-        Verb::Start(args) => start::run(args, context).await,
-        Verb::Status(args) => status::run(args, context).await,
-        Verb::Wait(args) => wait::run(args, context).await,
-        Verb::Pause(args) => steer::set_state(args, RolloutAction::Pause, context).await,
-        Verb::Resume(args) => steer::set_state(args, RolloutAction::Resume, context).await,
-        Verb::Promote { all: false, args } => {
-            steer::move_requests(args, RolloutAction::Promote, context).await
+    match &args.command {
+        Command::Start(args) => start::run(args, context).await,
+        Command::Status(args) => status::run(args, context).await,
+        Command::Wait(args) => wait::run(args, context).await,
+        Command::Pause(args) => update::set_state(args, RolloutAction::Pause, context).await,
+        Command::Resume(args) => update::set_state(args, RolloutAction::Resume, context).await,
+        Command::Promote { all: false, args } => {
+            update::shift_traffic(args, RolloutAction::Promote, context).await
         }
-        Verb::Promote { all: true, args } => {
-            steer::move_requests(args, RolloutAction::PromoteAll, context).await
+        Command::Promote { all: true, args } => {
+            update::shift_traffic(args, RolloutAction::PromoteAll, context).await
         }
-        Verb::Abort(args) => steer::move_requests(args, RolloutAction::Abort, context).await,
+        Command::Abort(args) => update::shift_traffic(args, RolloutAction::Abort, context).await,
     }
 }

@@ -79,7 +79,7 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
     let condition = args.condition();
     if condition.is_none() && !args.clear {
         let route = context.admin.route(&args.service).await?;
-        context.note_if_stale(route.possibly_stale);
+        context.warn_if_stale(route.possibly_stale);
         return context.output.result(&route, rules_text);
     }
 

@@ -6,7 +6,6 @@
 
 mod address;
 mod connections;
-mod ending;
 mod event;
 mod executor;
 mod health_check;
@@ -18,6 +17,7 @@ mod process;
 mod readiness;
 mod registration;
 mod supervisor;
+mod termination;
 mod xds_relay;
 
 use std::ffi::OsString;
@@ -29,12 +29,12 @@ use clap::{Args, ValueEnum};
 use rustix::process::Signal;
 use trimtab_client::DRAIN_TIMEOUT;
 use trimtab_proto::metrics_endpoint;
-use trimtab_tls::credentials::TLS_VARIABLE;
+use trimtab_tls::credentials::TLS_ENV_VAR;
 
 use crate::actor::default_actor;
 use crate::args::{GlobalArgs, duration, positive_duration};
 use crate::commands::run::address::Address;
-use crate::commands::run::event::Rules;
+use crate::commands::run::event::SupervisorConfig;
 use crate::commands::run::executor::{Plan, supervise};
 use crate::commands::run::health_check::Check;
 use crate::commands::run::log::Log;
@@ -125,7 +125,7 @@ pub(crate) struct RunArgs {
     checks: CheckFlags,
 
     #[command(flatten)]
-    ends: EndFlags,
+    shutdown: ShutdownFlags,
 }
 
 /// When it counts as able to serve.
@@ -160,7 +160,7 @@ struct CheckFlags {
 /// How it ends.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "End")]
-struct EndFlags {
+struct ShutdownFlags {
     /// Send the stop signal after this time if calls may still be in flight [default: --timeout or
     /// 10s, plus --drain-delay if that is given]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
@@ -211,11 +211,11 @@ pub(crate) async fn run(
     match &relay {
         Ok(relay) => plan
             .program
-            .add_variables(relay.iter().map(XdsRelay::variable)),
+            .extend_env(relay.iter().map(XdsRelay::variable)),
         Err(error) => tracing::info!(?error, "the program gets no bootstrap for xDS"),
     }
 
-    supervise(plan).await?.conclude()
+    supervise(plan).await?.into_exit_code()
 }
 
 impl RunArgs {
@@ -271,14 +271,14 @@ impl RunArgs {
             handshake: check.handshake(&address),
             check,
             check_timeout: self.checks.check_timeout,
-            stop_signal: self.ends.stop_signal.into(),
-            rules: self.rules(global)?,
+            stop_signal: self.shutdown.stop_signal.into(),
+            config: self.config(global)?,
         })
     }
 
-    fn rules(&self, global: &GlobalArgs) -> Result<Rules, CliError> {
-        let delay = self.ends.drain_delay;
-        let drain_within = match self.ends.drain_timeout {
+    fn config(&self, global: &GlobalArgs) -> Result<SupervisorConfig, CliError> {
+        let delay = self.shutdown.drain_delay;
+        let drain_timeout = match self.shutdown.drain_timeout {
             Some(timeout) if delay > Some(timeout) => {
                 let message =
                     "--drain-delay is longer than --drain-timeout, which would end it early";
@@ -289,18 +289,18 @@ impl RunArgs {
             None => global.timeout.unwrap_or(DRAIN_TIMEOUT) + delay.unwrap_or_default(),
         };
 
-        Ok(Rules {
+        Ok(SupervisorConfig {
             // `supervise` sets this field after it has probed the port.
             is_port_open: false,
-            start_within: self.checks.start_timeout,
+            start_timeout: self.checks.start_timeout,
             check_interval: self.checks.check_interval,
             thresholds: Thresholds {
                 failure_threshold: self.checks.failure_threshold,
                 success_threshold: self.checks.success_threshold,
             },
-            drain_within,
+            drain_timeout,
             drain_delay: delay.unwrap_or(DRAIN_DELAY_DEFAULT),
-            stop_within: self.ends.stop_timeout,
+            stop_timeout: self.shutdown.stop_timeout,
         })
     }
 
@@ -323,7 +323,7 @@ impl RunArgs {
             ("TRIMTAB_REGISTER", "false".to_owned()),
             ("TRIMTAB_SERVES_TLS", self.instance.serves_tls.to_string()),
             ("TRIMTAB_ENDPOINTS", global.endpoints.clone()),
-            (TLS_VARIABLE, global.tls.clone().unwrap_or_default()),
+            (TLS_ENV_VAR, global.tls.clone().unwrap_or_default()),
         ]
     }
 }

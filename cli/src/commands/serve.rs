@@ -14,7 +14,7 @@ use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
 use crate::logging::{self, LogFormat};
 use crate::output::{Output, queue};
-use crate::signals::{replica_asked_to_stop, stdin_lines};
+use crate::signals::{replica_shutdown_requested, stdin_lines};
 
 pub(crate) const EXAMPLES: &str = "\
 Without arguments: one replica on loopback. With --peers, the replicas create a cluster when all of
@@ -89,7 +89,7 @@ pub(crate) async fn run(
     config.dropped_log_lines = queue::dropped_lines();
 
     let mut stdin = command.until_stdin_closes.then(stdin_lines);
-    let stop_signal = replica_asked_to_stop()?;
+    let stop_signal = replica_shutdown_requested()?;
     let mut stop = pin!(async {
         tokio::select! {
             () = stop_signal => Ok(()),
@@ -149,13 +149,13 @@ async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliErro
     node.ready().await.map_err(fatal)?;
 
     output.line(ready, |ready| {
-        let named = [
+        let addresses = [
             ("xDS", ready.xds),
             ("DNS", ready.dns),
             ("Eureka", ready.eureka),
             ("HTTP", ready.http),
         ];
-        let listeners = named.map(|(name, address)| match address {
+        let listeners = addresses.map(|(name, address)| match address {
             Some(address) => format!(", {name} on {address}"),
             None => String::new(),
         });

@@ -15,7 +15,7 @@ Examples:
 pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let list = context.admin.list_services().await?;
     context.output.result(&list, table)?;
-    context.note_if_stale(list.possibly_stale);
+    context.warn_if_stale(list.possibly_stale);
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use clap::Args;
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
-use trimtab_admin::percent::{Percent, WHOLE};
+use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
 
 use crate::args::ChangeArgs;
 use crate::change;
@@ -70,7 +70,7 @@ fn weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, CliError> {
     }
 
     let sum: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
-    if sum != u64::from(WHOLE) {
+    if sum != u64::from(TOTAL_BASIS_POINTS) {
         let sum = Percent::from_basis_points(u32::try_from(sum).unwrap_or(u32::MAX));
         return Err(invalid(format!(
             "the shares sum to {sum}; they must sum to 100%"

@@ -1,6 +1,6 @@
 //! `trimtab snapshot`: saves the registry's whole state to a file, and restores it.
 
-mod described;
+mod info;
 mod inspect;
 mod restore;
 mod save;
@@ -34,11 +34,11 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Write the state of the registry, or of a stopped replica, to a file
     #[command(after_help = save::EXAMPLES)]
     Save(SaveArgs),
@@ -53,15 +53,15 @@ enum Verb {
 impl SnapshotArgs {
     /// Whether the command sends requests to the registry.
     pub(crate) fn uses_registry(&self) -> bool {
-        matches!(&self.verb, Verb::Save(args) if args.data_dir.is_none())
+        matches!(&self.command, Command::Save(args) if args.data_dir.is_none())
     }
 }
 
 pub(crate) async fn run(args: &SnapshotArgs, context: &Context) -> Result<(), CliError> {
-    match &args.verb {
-        Verb::Save(args) => save::run(args, context).await,
-        Verb::Inspect(args) => inspect::run(args, context.output),
-        Verb::Restore(args) => restore::run(args, context.output),
+    match &args.command {
+        Command::Save(args) => save::run(args, context).await,
+        Command::Inspect(args) => inspect::run(args, context.output),
+        Command::Restore(args) => restore::run(args, context.output),
     }
 }
 
@@ -72,19 +72,19 @@ fn read_file(path: &Path) -> Result<SnapshotFile, CliError> {
     } else {
         SnapshotFile::read(path)
     };
-    read.map_err(failure)
+    read.map_err(to_cli_error)
 }
 
 /// Converts an error. Refusals are reported with their own reason.
-fn failure(error: BackupError) -> CliError {
-    let is_refusal = matches!(
+fn to_cli_error(error: BackupError) -> CliError {
+    let is_rejection = matches!(
         error,
         BackupError::Exists { .. }
             | BackupError::NotEmpty { .. }
-            | BackupError::TooFar { .. }
+            | BackupError::BumpOutOfRange { .. }
             | BackupError::Storage(StorageError::InUse { .. } | StorageError::NoLog { .. })
     );
-    let reason = if is_refusal {
+    let reason = if is_rejection {
         ErrorReason::Rejected
     } else {
         ErrorReason::Failed

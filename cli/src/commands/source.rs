@@ -10,7 +10,7 @@ use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::format::format_seconds;
-use crate::output::table::{NOTHING, Table};
+use crate::output::table::{PLACEHOLDER, Table};
 
 pub(crate) const EXAMPLES: &str = "\
 A source is a Kubernetes cluster whose sync sends its Pods as instances. These instances have no
@@ -28,11 +28,11 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct SourceArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// List the sources, and the namespaces of each service
     List,
     /// Let a namespace have instances of a service
@@ -123,21 +123,21 @@ impl SourceChangeArgs {
 
 pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliError> {
     let admin = &context.admin;
-    let (options, answer, subject) = match &args.verb {
-        Verb::List => return context.output.result(&admin.sources().await?, list),
-        Verb::Allow(args) => {
+    let (options, response, subject) = match &args.command {
+        Command::List => return context.output.result(&admin.sources().await?, list),
+        Command::Allow(args) => {
             let options = args.change.options(false);
-            let answer = admin.allow_source(&args.message(), &options).await;
+            let response = admin.allow_source(&args.message(), &options).await;
             let subject = format!("{} may have instances of {}", args.name(), args.service);
-            (options, answer, subject)
+            (options, response, subject)
         }
-        Verb::Deny(DenyArgs { args, force }) => {
+        Command::Deny(DenyArgs { args, force }) => {
             let options = args.change.options(*force);
-            let answer = admin.deny_source(&args.message(), &options).await;
+            let response = admin.deny_source(&args.message(), &options).await;
             let subject = format!("{} is not allowed in {}", args.name(), args.service);
-            (options, answer, subject)
+            (options, response, subject)
         }
-        Verb::Remove(args) => {
+        Command::Remove(args) => {
             let options = args.change.options(args.force);
             // An unset shell variable gives `SOURCE/`, which must not remove all namespaces of the
             // source. So that text is sent whole, as the name of a source.
@@ -145,30 +145,30 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
                 Some((source, namespace)) if !namespace.is_empty() => (source, Some(namespace)),
                 _ => (args.source.as_str(), None),
             };
-            let answer = admin.remove_source(source, namespace, &options).await;
+            let response = admin.remove_source(source, namespace, &options).await;
             let subject = format!(
                 "source {} has no instances until it sends them",
                 args.source
             );
-            (options, answer, subject)
+            (options, response, subject)
         }
     };
 
-    let answer = answer.map_err(|error| change::error(error, &options))?;
+    let response = response.map_err(|error| change::error(error, &options))?;
     context
         .output
-        .result(&answer, |answer| sentence(&subject, answer))?;
-    if answer.dry_run {
+        .result(&response, |response| summary(&subject, response))?;
+    if response.dry_run {
         context.output.note(change::DRY_RUN);
     }
     Ok(())
 }
 
-fn sentence(subject: &str, answer: &SourceChange) -> String {
-    match (answer.changed, answer.removed) {
+fn summary(subject: &str, response: &SourceChange) -> String {
+    match (response.changed, response.removed) {
         (false, _) => format!("{subject}, as before\n"),
         (true, 0) => format!("{subject}\n"),
-        (true, removed) if answer.dry_run => {
+        (true, removed) if response.dry_run => {
             format!("{subject}: instances that would be removed: {removed}\n")
         }
         (true, 1) => format!("{subject}: 1 instance is removed\n"),
@@ -176,8 +176,10 @@ fn sentence(subject: &str, answer: &SourceChange) -> String {
     }
 }
 
-fn list(answer: &ListSourcesResponse) -> String {
-    source_table(&answer.sources) + &problems(&answer.sources) + &allowed_table(&answer.allowed)
+fn list(response: &ListSourcesResponse) -> String {
+    source_table(&response.sources)
+        + &problems(&response.sources)
+        + &allowed_table(&response.allowed)
 }
 
 fn source_table(sources: &[SourceStatus]) -> String {
@@ -255,7 +257,7 @@ fn current_as_of(source: &SourceStatus) -> String {
 
 fn or_dash(text: String) -> String {
     if text.is_empty() {
-        NOTHING.to_owned()
+        PLACEHOLDER.to_owned()
     } else {
         text
     }

@@ -14,8 +14,8 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_rate};
 use crate::output::rollout;
-use crate::output::table::{BAD, Cell, NOTHING, NOTICE, PLAIN, with_command};
-use crate::repeat;
+use crate::output::table::{BAD, Cell, NOTICE, PLACEHOLDER, PLAIN, with_command};
+use crate::refresh;
 
 use self::overview::Listing;
 
@@ -23,7 +23,7 @@ mod overview;
 mod service;
 
 /// From this error rate on, the cell is shown as bad.
-const ERROR_RATE_BAD: f64 = 0.01;
+const ERROR_RATE_CRITICAL: f64 = 0.01;
 
 pub(crate) const EXAMPLES: &str = "\
 Services with alarms come first, and the likely cause of a failure comes before its symptoms. Calls,
@@ -63,22 +63,22 @@ pub(crate) struct StatusArgs {
 /// The data that is shown.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum Shown {
+enum StatusReport {
     Service(Box<DescribeResponse>),
     All(Listing),
 }
 
 pub(crate) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
     let fetch = async |admin: &AdminClient| fetch(args, admin).await;
-    let text = |shown: &Shown| shown.text(args.all, context.uses_tls);
+    let text = |report: &StatusReport| report.text(args.all, context.uses_tls);
     if args.watch {
-        return repeat::every_second(context, fetch, text).await;
+        return refresh::every_second(context, fetch, text).await;
     }
 
-    let shown = fetch(&context.admin).await?;
-    context.output.result(&shown, text)?;
+    let report = fetch(&context.admin).await?;
+    context.output.result(&report, text)?;
 
-    let alarms = shown.alarms();
+    let alarms = report.alarms();
     if args.check && alarms > 0 {
         let message = format!("alarms: {}", format_count(alarms as u64));
         return Err(CliError::new(ErrorReason::Alarm, message));
@@ -86,14 +86,14 @@ pub(crate) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliE
     Ok(())
 }
 
-async fn fetch(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
+async fn fetch(args: &StatusArgs, admin: &AdminClient) -> Result<StatusReport, Error> {
     Ok(match &args.service {
-        Some(service) => Shown::Service(Box::new(admin.describe(service).await?)),
-        None => Shown::All(Listing::new(admin.describe_all().await?, args.all)),
+        Some(service) => StatusReport::Service(Box::new(admin.describe(service).await?)),
+        None => StatusReport::All(Listing::new(admin.describe_all().await?, args.all)),
     })
 }
 
-impl Shown {
+impl StatusReport {
     fn text(&self, all: bool, uses_tls: bool) -> String {
         match self {
             Self::Service(status) => service::text(status, all, uses_tls),
@@ -137,17 +137,17 @@ fn rate_cell(requests: u64, window: Option<Duration>) -> Cell {
         Some(window) if requests > 0 && !window.is_zero() => {
             format_rate(requests as f64 / window.as_secs_f64()).into()
         }
-        _ => NOTHING.into(),
+        _ => PLACEHOLDER.into(),
     }
 }
 
 fn error_cell(requests: u64, errors: u64) -> Cell {
     if requests == 0 {
-        return NOTHING.into();
+        return PLACEHOLDER.into();
     }
     let rate = errors as f64 / requests as f64;
     let style = match rate {
-        rate if rate >= ERROR_RATE_BAD => BAD,
+        rate if rate >= ERROR_RATE_CRITICAL => BAD,
         rate if rate > 0.0 => NOTICE,
         _ => PLAIN,
     };

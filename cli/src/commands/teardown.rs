@@ -10,7 +10,7 @@ use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_client::Error;
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{GroupState, InstanceDetail, TeardownResponse};
-use trimtab_registry::plural::counted;
+use trimtab_registry::plural::pluralize;
 
 use crate::args::{ChangeArgs, duration, positive_duration};
 use crate::change;
@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that must be left to repeat a request. With less time, the time limit could cut the
 /// request off, and the command would not know whether the teardown was made.
-const REQUEST_TIME: Duration = Duration::from_millis(2_500);
+const REQUEST_MARGIN: Duration = Duration::from_millis(2_500);
 
 /// The default of `--idle-for` in the registry.
 const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
@@ -104,10 +104,10 @@ struct Retirement {
 }
 
 pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), CliError> {
-    let named = args.group.as_ref().or(args.replaced_by.as_ref());
+    let group = args.group.as_ref().or(args.replaced_by.as_ref());
     let request = Teardown {
         service: args.service.clone(),
-        group: named.cloned().unwrap_or_default(),
+        group: group.cloned().unwrap_or_default(),
         predecessors: args.replaced_by.is_some(),
         idle_for: args.idle_for,
         end_streams_after: args.end_streams_after,
@@ -123,17 +123,17 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         waited = started.elapsed();
         outcome
     };
-    let made = change::make(context, &args.change, send, |outcome| {
-        sentence(args, outcome)
+    let submitted = change::submit(context, &args.change, send, |outcome| {
+        summary(args, outcome)
     })
     .await?;
 
-    let groups = &made.outcome.groups;
-    if !made.waits || groups.is_empty() {
+    let groups = &submitted.outcome.groups;
+    if !submitted.should_wait || groups.is_empty() {
         return Ok(());
     }
-    let retirement = for_retirement(args, groups, context, made.sent, waited).await?;
-    retirement.conclude(&groups.join(" + "), context)
+    let retirement = wait_for_retirement(args, groups, context, submitted.sent_at, waited).await?;
+    retirement.finish(&groups.join(" + "), context)
 }
 
 /// Sends the teardown. If the command waits, it repeats the request while the group is still in
@@ -144,21 +144,23 @@ async fn send_when_unused(
     request: &Teardown,
     options: &ChangeOptions,
 ) -> Result<TeardownResponse, Error> {
-    let waits = args.change.waits();
+    let should_wait = args.change.should_wait();
     let mut extra_wait = args.idle_for.unwrap_or(IDLE_FOR_DEFAULT);
-    let mut is_first_refusal = true;
+    let mut is_first_rejection = true;
 
     loop {
         let reason = match context.admin.teardown(request, options).await {
             Err(Error::NotReady(reason)) => reason,
-            answer => return answer,
+            result => return result,
         };
-        if !waits || context.wait_left_beyond(extra_wait) < RETRY_INTERVAL + REQUEST_TIME {
+        if !should_wait
+            || context.remaining_wait_with_extra(extra_wait) < RETRY_INTERVAL + REQUEST_MARGIN
+        {
             return Err(Error::NotReady(reason));
         }
 
-        if is_first_refusal {
-            is_first_refusal = false;
+        if is_first_rejection {
+            is_first_rejection = false;
             context.output.log_progress(&format!("waiting: {reason}"));
             extra_wait =
                 extra_wait.saturating_add(slowest_confirmation(context, &args.service).await);
@@ -184,18 +186,18 @@ async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
 /// Waits until the registry has deleted the group, or only Pods and Eureka instances without calls
 /// are left. Waits at most for the time limit of the command. `waited` is the time until the
 /// registry accepted the teardown.
-async fn for_retirement(
+async fn wait_for_retirement(
     args: &TeardownArgs,
     groups: &[String],
     context: &Context,
-    sent: Instant,
+    sent_at: Instant,
     waited: Duration,
 ) -> Result<Retirement, CliError> {
     let mut remaining = Vec::new();
     let mut complete = false;
     let mut in_flight = 0;
     let extra_wait = waited.saturating_add(args.end_streams_after.unwrap_or_default());
-    let time_left = || context.wait_left_beyond(extra_wait);
+    let time_left = || context.remaining_wait_with_extra(extra_wait);
 
     loop {
         match context.admin.describe(&args.service).await {
@@ -204,23 +206,24 @@ async fn for_retirement(
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
                 // A supervisor can revive a group right after it's removed.
-                let mut left = status.groups;
-                left.retain(|group| {
+                let mut remaining_groups = status.groups;
+                remaining_groups.retain(|group| {
                     groups.contains(&group.name) && group.state() != GroupState::TornDown
                 });
 
-                let is_gone = left.is_empty();
-                let is_retiring = left
+                let is_gone = remaining_groups.is_empty();
+                let is_retiring = remaining_groups
                     .iter()
                     .all(|group| group.state() == GroupState::Retiring);
-                in_flight = left.iter().map(|group| group.in_flight).sum();
+                in_flight = remaining_groups.iter().map(|group| group.in_flight).sum();
                 remaining = status.instances;
                 remaining.retain(|detail| {
-                    left.iter()
+                    remaining_groups
+                        .iter()
                         .any(|group| group.name == detail.instance().group)
                 });
 
-                let has_passed = |time| sent.elapsed() >= waited.saturating_add(time);
+                let has_passed = |time| sent_at.elapsed() >= waited.saturating_add(time);
                 let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(has_passed);
                 let cannot_be_stopped = remaining
                     .iter()
@@ -241,10 +244,10 @@ async fn for_retirement(
 
         context.output.progress(&format!(
             "{} of {} still there, {} in flight, after {}",
-            counted(remaining.len(), "instance"),
+            pluralize(remaining.len(), "instance"),
             groups.join(" + "),
-            counted(format_count(in_flight), "call"),
-            format_duration(sent.elapsed())
+            pluralize(format_count(in_flight), "call"),
+            format_duration(sent_at.elapsed())
         ));
         sleep(POLL_INTERVAL.min(time_left())).await;
     }
@@ -252,25 +255,25 @@ async fn for_retirement(
     context.output.clear_progress();
     Ok(Retirement {
         complete,
-        elapsed_ms: sent.elapsed().as_micros() as f64 / 1_000.0,
+        elapsed_ms: sent_at.elapsed().as_micros() as f64 / 1_000.0,
         in_flight,
         remaining,
     })
 }
 
 impl Retirement {
-    fn conclude(&self, groups: &str, context: &Context) -> Result<(), CliError> {
+    fn finish(&self, groups: &str, context: &Context) -> Result<(), CliError> {
         let elapsed = format_duration(Duration::from_micros((self.elapsed_ms * 1_000.0) as u64));
         if self.complete {
             let text = self.success_text(groups, &elapsed);
-            context.output.ended("retirement", self, &text);
+            context.output.final_report("retirement", self, &text);
             return Ok(());
         }
 
         if !self.remaining.is_empty() {
             context.output.note(&remaining_table(&self.remaining));
         }
-        let remaining = counted(self.remaining.len(), "instance");
+        let remaining = pluralize(self.remaining.len(), "instance");
         let message = format!("{remaining} of {groups} still there after {elapsed}");
         Err(CliError::new(ErrorReason::WaitTimeout, message)
             .hint("they continue to drain. Wait longer with --timeout")
@@ -322,7 +325,7 @@ fn delete_commands(remaining: &[InstanceDetail]) -> String {
     lines.into_iter().collect()
 }
 
-fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
+fn summary(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
     if outcome.groups.is_empty() {
         return format!("nothing to tear down in {}\n", args.service);
     }
@@ -334,7 +337,7 @@ fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
     };
     let stopped = match outcome.instances {
         0 => String::new(),
-        count => format!(": {} {verb} to stop", counted(count, "instance")),
+        count => format!(": {} {verb} to stop", pluralize(count, "instance")),
     };
     let state = if outcome.dry_run {
         "can be torn down"

@@ -53,7 +53,7 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
     let mut possibly_stale = false;
 
     loop {
-        let is_over = context.wait_left().is_zero();
+        let is_done = context.remaining_wait().is_zero();
         let linearizable = false;
         match context.admin.resolve(&args.service, linearizable).await {
             Ok(view) => {
@@ -67,7 +67,7 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             Err(error) if !error.is_transient() => return Err(error.into()),
             // No replica has ever answered. This last attempt may only have run out of time, so an
             // earlier error says more about the cause.
-            Err(error) if is_over && ready.is_none() => {
+            Err(error) if is_done && ready.is_none() => {
                 return Err(last_error.unwrap_or(error).into());
             }
             Err(error) => last_error = Some(error),
@@ -78,26 +78,26 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             group: &args.group,
             ready: ready.unwrap_or_default(),
         };
-        let sentence = format!(
+        let summary = format!(
             "{} of {}: {} ready",
             readiness.group, readiness.service, readiness.ready
         );
         if readiness.ready >= args.ready {
             output.clear_progress();
-            context.note_if_stale(possibly_stale);
-            return output.result(&readiness, |_| format!("{sentence}\n"));
+            context.warn_if_stale(possibly_stale);
+            return output.result(&readiness, |_| format!("{summary}\n"));
         }
-        if is_over {
+        if is_done {
             output.clear_progress();
-            context.note_if_stale(possibly_stale);
+            context.warn_if_stale(possibly_stale);
             let after = format_duration(started.elapsed());
-            let message = format!("{sentence} after {after}, {} must be", args.ready);
+            let message = format!("{summary} after {after}, {} must be", args.ready);
             let hint = format!("`trimtab resolve {}` lists its instances", args.service);
             return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
         }
 
-        output.progress(&format!("{sentence}, waiting for {}", args.ready));
-        sleep(POLL_INTERVAL.min(context.wait_left())).await;
+        output.progress(&format!("{summary}, waiting for {}", args.ready));
+        sleep(POLL_INTERVAL.min(context.remaining_wait())).await;
     }
 }
 

@@ -87,13 +87,13 @@ fn view_line(view: &ServiceView) -> String {
         .iter()
         .map(|rule| format!("; rule {rule}"))
         .collect();
-    let policy = route::unusual(view.route());
+    let policy = route::non_default_policy(view.route());
     format!(
         "{}  {}: {}; {}{rules}{}\n",
         view.revision,
         view.service,
         route_line(view.route()),
         ready.join(", "),
-        policy.map_or(String::new(), |unusual| format!("; {unusual}"))
+        policy.map_or(String::new(), |overrides| format!("; {overrides}"))
     )
 }

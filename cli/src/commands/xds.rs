@@ -8,7 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use self::envoy::EnvoyArgs;
 use self::servers::Servers;
-use self::tls::Files;
+use self::tls::TlsFiles;
 use crate::actor;
 use crate::args::GlobalArgs;
 use crate::context::Context;
@@ -40,11 +40,11 @@ Examples:
 #[derive(Debug, Args)]
 pub(crate) struct XdsArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Print the configuration file for a client
     Bootstrap(BootstrapArgs),
 }
@@ -55,8 +55,8 @@ struct BootstrapArgs {
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// The program that reads the file
-    #[arg(long = "for", value_enum, default_value_t = Reader::Grpc)]
-    reader: Reader,
+    #[arg(long = "for", value_enum, default_value_t = ClientKind::Grpc)]
+    reader: ClientKind,
     /// The xDS addresses of the replicas, or one name for all of them [default: the replicas are
     /// asked]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
@@ -79,7 +79,7 @@ struct BootstrapArgs {
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
-enum Reader {
+enum ClientKind {
     // Not doc comments, because they would double the length of the help.
     Grpc,
     Envoy,
@@ -97,9 +97,9 @@ fn part_of(text: &str) -> Result<String, &'static str> {
         let punctuation = ['.', '_', '-'];
         (1..=63).contains(&name.len())
             && name.trim_matches(punctuation) == name
-            && name
-                .chars()
-                .all(|letter| letter.is_ascii_alphanumeric() || punctuation.contains(&letter))
+            && name.chars().all(|character| {
+                character.is_ascii_alphanumeric() || punctuation.contains(&character)
+            })
     };
 
     let service = text.split('/').next().unwrap_or_default();
@@ -107,7 +107,8 @@ fn part_of(text: &str) -> Result<String, &'static str> {
         Err(
             "each name must be 1 to 63 of [A-Za-z0-9._-], starting and ending with a letter or digit",
         )
-    } else if service.contains(|letter: char| letter == '.' || letter.is_ascii_uppercase()) {
+    } else if service.contains(|character: char| character == '.' || character.is_ascii_uppercase())
+    {
         Err("the service must be in lower case, without a dot")
     } else {
         Ok(text.to_owned())
@@ -119,16 +120,16 @@ pub(crate) async fn run(
     global: &GlobalArgs,
     context: &Context,
 ) -> Result<(), CliError> {
-    let Verb::Bootstrap(args) = &args.verb;
-    if args.reader == Reader::Grpc && args.envoy != EnvoyArgs::default() {
-        let cause = "--listen and the other options for Envoy do not apply to gRPC clients";
-        return Err(CliError::new(ErrorReason::InvalidArgument, cause).hint("add --for envoy"));
+    let Command::Bootstrap(args) = &args.command;
+    if args.reader == ClientKind::Grpc && args.envoy != EnvoyArgs::default() {
+        let message = "--listen and the other options for Envoy do not apply to gRPC clients";
+        return Err(CliError::new(ErrorReason::InvalidArgument, message).hint("add --for envoy"));
     }
 
-    let tls = Files::from_flags(global, args.envoy.secrets.as_deref())?;
+    let tls = TlsFiles::from_flags(global, args.envoy.secrets.as_deref())?;
     let servers = match args.servers.as_slice() {
         [] => Servers::from_replicas(context).await?,
-        named => Servers::parse(named)?,
+        addresses => Servers::parse(addresses)?,
     };
     let node_id = args.node.clone().or_else(actor::host);
     let node = Node {
@@ -137,11 +138,11 @@ pub(crate) async fn run(
     };
 
     let mut bootstrap = match args.reader {
-        Reader::Grpc => {
+        ClientKind::Grpc => {
             check_grpc_servers(&servers, tls.is_some(), context)?;
             grpc::bootstrap(&node, &servers.target().await?, tls.as_ref(), tls.as_ref())
         }
-        Reader::Envoy => {
+        ClientKind::Envoy => {
             if let Some(files) = &tls {
                 files.write_secrets()?;
             }
@@ -159,7 +160,7 @@ pub(crate) async fn run(
         bootstrap["node"]["metadata"]["trimtab"]["part_of"] = part_of.as_str().into();
     }
 
-    if args.reader == Reader::Grpc {
+    if args.reader == ClientKind::Grpc {
         for service in &args.services {
             context.output.note(&format!("call it as xds:///{service}"));
         }
@@ -180,10 +181,10 @@ fn check_grpc_servers(
     }
 
     if uses_tls {
-        let cause = "with TLS, gRPC clients accept only one name for all replicas";
+        let message = "with TLS, gRPC clients accept only one name for all replicas";
         let hint = "name it, for example --servers trimtab:7080. In DNS it needs the addresses of all replicas, and \
                     in their certificates it must be a host";
-        return Err(CliError::new(ErrorReason::Rejected, cause).hint(hint));
+        return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
     }
 
     context.output.warn(
@@ -226,7 +227,7 @@ pub(crate) fn bootstrap_for_relay(
         zone,
     };
     let target = format!("dns:///{relay}");
-    let tls = Files::from_flags(global, None)?;
+    let tls = TlsFiles::from_flags(global, None)?;
     let mut bootstrap = grpc::bootstrap(&node, &target, None, tls.as_ref());
     bootstrap["node"]["metadata"]["trimtab"]["part_of"] = part_of.into();
     Ok(bootstrap)

@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use trimtab_tls::roles::TRUST_DOMAIN;
 
-use crate::output::table::NOTHING;
+use crate::output::table::PLACEHOLDER;
 use trimtab_registry::text::Identity;
 
 /// The end of the year 9999, in seconds since 1970.
-const LAST_SECOND: u64 = 253_402_300_799;
+const TIMESTAMP_SECONDS_MAX: u64 = 253_402_300_799;
 
 /// Formats a duration, for example "14 ms", "3.2 s" or "4 min".
 pub(crate) fn format_duration(duration: Duration) -> String {
@@ -33,14 +33,14 @@ pub(crate) fn format_seconds(duration: Duration) -> String {
 /// Formats a time, for example "2026-12-24T13:05:00Z". `seconds` counts from 1970. Times after the
 /// year 9999 are shown as its end.
 pub(crate) fn format_time(seconds: u64) -> String {
-    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(LAST_SECOND));
+    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(TIMESTAMP_SECONDS_MAX));
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// Formats an age, for example "4 min ago". A time ahead of this machine's clock is "0 s ago".
 pub(crate) fn format_age(at: Option<SystemTime>) -> String {
     let Some(at) = at else {
-        return NOTHING.to_owned();
+        return PLACEHOLDER.to_owned();
     };
     let age = SystemTime::now().duration_since(at).unwrap_or_default();
     format!("{} ago", format_seconds(age))

@@ -21,7 +21,7 @@ pub(crate) fn set_status(text: &str) {
 /// Prints the current status at a fixed interval, even while the command is blocked on a request.
 pub(crate) async fn run(output: Output) {
     // Interactive sessions redraw their progress in place, which extra lines would disrupt.
-    if output.is_attended() && io::stdout().is_terminal() && !output.is_json() {
+    if output.is_interactive() && io::stdout().is_terminal() && !output.is_json() {
         return;
     }
     loop {

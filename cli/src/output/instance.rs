@@ -2,7 +2,7 @@
 
 use trimtab_proto::v1::InstanceStatus;
 
-use crate::output::table::{BAD, Cell, FAINT, GOOD, NOTICE};
+use crate::output::table::{BAD, Cell, DIM, GOOD, NOTICE};
 
 /// Returns a cell with the status. The colour shows how urgent it is.
 pub(crate) fn status_cell(status: InstanceStatus) -> Cell {
@@ -10,7 +10,7 @@ pub(crate) fn status_cell(status: InstanceStatus) -> Cell {
         InstanceStatus::Ready => GOOD,
         InstanceStatus::Suspect => BAD,
         InstanceStatus::Draining | InstanceStatus::Unspecified => NOTICE,
-        InstanceStatus::Starting => FAINT,
+        InstanceStatus::Starting => DIM,
     };
     Cell::styled(status.to_string(), style)
 }

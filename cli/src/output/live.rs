@@ -4,11 +4,11 @@ use std::io::{self, Write};
 
 /// The number of lines that were drawn last.
 #[derive(Debug, Default)]
-pub(crate) struct Live {
+pub(crate) struct LiveRegion {
     lines: usize,
 }
 
-impl Live {
+impl LiveRegion {
     /// Removes the text that was drawn last. `terminal` must not filter control sequences: a filter
     /// for colours would remove the cursor movement.
     pub(crate) fn erase(&mut self, mut terminal: impl Write) -> io::Result<()> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anstyle::Style;
-use trimtab_admin::percent::{Percent, WHOLE};
+use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
 use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 
 use crate::output::format::format_seconds;
@@ -55,7 +55,9 @@ pub(crate) fn style(rollout: &Rollout) -> Style {
 pub(crate) fn share(rollout: &Rollout) -> Option<Percent> {
     let steps = &rollout.plan().steps_basis_points;
     let share = steps.get(rollout.step? as usize);
-    Some(Percent::from_basis_points(share.copied().unwrap_or(WHOLE)))
+    Some(Percent::from_basis_points(
+        share.copied().unwrap_or(TOTAL_BASIS_POINTS),
+    ))
 }
 
 /// Describes the state without the canaries: "at 25%, next 50% in 18 s", or "HELD at 50%".
@@ -64,7 +66,7 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         Some(share) => format!("at {share}"),
         None => "before its first step".to_owned(),
     };
-    let took = format_seconds(time_to_last_change(rollout).unwrap_or_default());
+    let elapsed = format_seconds(time_to_last_change(rollout).unwrap_or_default());
 
     match rollout.state() {
         RolloutState::Starting => "waits for its first step".to_owned(),
@@ -89,13 +91,13 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         }
         RolloutState::Paused => format!("PAUSED {at}"),
         RolloutState::Held => format!("HELD {at}"),
-        RolloutState::Completed => format!("SHIPPED after {took}"),
-        RolloutState::RolledBack => format!("ROLLED BACK after {took} {at}"),
-        RolloutState::TakenOver => format!("TAKEN OVER after {took} {at}"),
+        RolloutState::Completed => format!("SHIPPED after {elapsed}"),
+        RolloutState::RolledBack => format!("ROLLED BACK after {elapsed} {at}"),
+        RolloutState::TakenOver => format!("TAKEN OVER after {elapsed} {at}"),
         RolloutState::Passed if rollout.cause() == RolloutCause::Operator => {
-            format!("PROMOTED after {took} {at}")
+            format!("PROMOTED after {elapsed} {at}")
         }
-        RolloutState::Passed => format!("PASSED after {took} {at}"),
+        RolloutState::Passed => format!("PASSED after {elapsed} {at}"),
         RolloutState::NotAnalyzed => "was NOT ANALYZED".to_owned(),
         RolloutState::Unspecified => format!("{at}, in a state that this release does not know"),
     }
@@ -112,7 +114,7 @@ fn time_to_last_change(rollout: &Rollout) -> Option<Duration> {
 fn next_step(rollout: &Rollout) -> String {
     let index = rollout.step.map_or(0, |step| step as usize + 1);
     let basis_points = rollout.plan().steps_basis_points.get(index);
-    let next = Percent::from_basis_points(basis_points.copied().unwrap_or(WHOLE));
+    let next = Percent::from_basis_points(basis_points.copied().unwrap_or(TOTAL_BASIS_POINTS));
     match time_left(rollout) {
         Duration::ZERO => format!("next {next}"),
         left => format!("next {next} in {}", format_seconds(left)),
@@ -136,7 +138,7 @@ pub(crate) fn summary(rollout: &Rollout) -> String {
 }
 
 /// Like [`summary`], with the cause or the verdict.
-pub(crate) fn sentence(rollout: &Rollout) -> String {
+pub(crate) fn description(rollout: &Rollout) -> String {
     match rollout.message.as_str() {
         "" => summary(rollout),
         message => format!("{}: {message}", summary(rollout)),
@@ -169,6 +171,7 @@ pub(crate) fn release(rollout: &Rollout) -> String {
 
 /// The index of the step whose check the rollout waits for.
 pub(crate) fn awaited_step(rollout: &Rollout) -> Option<u32> {
-    let waits = rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;
-    if waits { rollout.step } else { None }
+    let is_waiting =
+        rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;
+    if is_waiting { rollout.step } else { None }
 }

@@ -8,7 +8,7 @@ use trimtab_client::policy::Policy;
 use trimtab_proto::v1::{DescribeResponse, GroupState, Route, RouteChange};
 
 use crate::output::rules;
-use crate::output::table::NOTHING;
+use crate::output::table::PLACEHOLDER;
 
 /// A setting that has different values in two policies.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(crate) fn differences(before: &Policy, after: &Policy) -> Vec<Difference> {
 
 /// Lists the settings that differ from the defaults: "prefer-zone on, slow-start 30s". Returns
 /// `None` if there are none.
-pub(crate) fn unusual(route: &Route) -> Option<String> {
+pub(crate) fn non_default_policy(route: &Route) -> Option<String> {
     let changed: Vec<String> = differences(&Policy::default(), &policy(route))
         .into_iter()
         .map(|difference| format!("{} {}", difference.setting, difference.after))
@@ -69,14 +69,14 @@ pub(crate) fn unusual(route: &Route) -> Option<String> {
 
 /// Formats the route before and after a change, each as one line. A line has the weights, unless
 /// only other parts changed, and the rules and settings that differ.
-pub(crate) fn sides(change: &RouteChange) -> (String, String) {
+pub(crate) fn before_and_after(change: &RouteChange) -> (String, String) {
     let after = change.after();
     let Some(before) = &change.before else {
-        return (NOTHING.to_owned(), route_line(after));
+        return (PLACEHOLDER.to_owned(), route_line(after));
     };
 
     let differences = differences(&policy(before), &policy(after));
-    let rules = rules::sides(before, after);
+    let rules = rules::before_and_after(before, after);
 
     let mut old = Vec::new();
     let mut new = Vec::new();
@@ -84,9 +84,9 @@ pub(crate) fn sides(change: &RouteChange) -> (String, String) {
         old.push(route_line(before));
         new.push(route_line(after));
     }
-    if let Some((was, is)) = rules {
-        old.push(was);
-        new.push(is);
+    if let Some((old_rules, new_rules)) = rules {
+        old.push(old_rules);
+        new.push(new_rules);
     }
     for Difference {
         setting,
@@ -104,7 +104,7 @@ pub(crate) fn sides(change: &RouteChange) -> (String, String) {
 /// Formats a route as one line: "v41 90%, v42 10%".
 pub(crate) fn route_line(route: &Route) -> String {
     if route.weights.is_empty() {
-        return NOTHING.to_owned();
+        return PLACEHOLDER.to_owned();
     }
     let shares: Vec<String> = route
         .weights

@@ -2,7 +2,7 @@
 
 use trimtab_proto::v1::{Route, RouteChange, Rule};
 
-use crate::output::table::{Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, wrapped};
+use crate::output::table::{Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, wrapped};
 
 /// One line for each rule, such as "rule 1: header x-tester=alice to v42".
 pub(crate) fn lines(route: &Route) -> String {
@@ -31,12 +31,14 @@ pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
         let new = position(after);
         let style = match (old, new) {
             (None, _) => GOOD,
-            _ if old == new => FAINT,
+            _ if old == new => DIM,
             _ => NOTICE,
         };
 
         let number = |position: Option<usize>| {
-            position.map_or(NOTHING.to_owned(), |position| (position + 1).to_string())
+            position.map_or(PLACEHOLDER.to_owned(), |position| {
+                (position + 1).to_string()
+            })
         };
         table.row([
             change.service.clone().into(),
@@ -50,7 +52,7 @@ pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
 
 /// The rules that only the route before a change has, and those that only the route after it has.
 /// `None` if the rules are the same.
-pub(crate) fn sides(before: &Route, after: &Route) -> Option<(String, String)> {
+pub(crate) fn before_and_after(before: &Route, after: &Route) -> Option<(String, String)> {
     if before.rules == after.rules {
         return None;
     }

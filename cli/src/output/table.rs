@@ -8,7 +8,7 @@ pub(crate) const PLAIN: Style = Style::new();
 pub(crate) const GOOD: Style = AnsiColor::Green.on_default();
 pub(crate) const NOTICE: Style = AnsiColor::Yellow.on_default();
 pub(crate) const BAD: Style = AnsiColor::Red.on_default();
-pub(crate) const FAINT: Style = Style::new().dimmed();
+pub(crate) const DIM: Style = Style::new().dimmed();
 const HEADER: Style = Style::new().bold();
 
 /// The maximum width of a line. Terminals have at least 80 columns.
@@ -18,7 +18,7 @@ pub(crate) const WIDTH: usize = 80;
 const GAP: &str = "  ";
 
 /// Shown instead of a missing value.
-pub(crate) const NOTHING: &str = "-";
+pub(crate) const PLACEHOLDER: &str = "-";
 
 /// A text and its style.
 #[derive(Debug, Clone)]
@@ -75,7 +75,7 @@ impl Table {
         self.rows.push(cells.into());
     }
 
-    pub(crate) fn row_of(&mut self, cells: Vec<Cell>) {
+    pub(crate) fn row_from_vec(&mut self, cells: Vec<Cell>) {
         self.rows.push(cells);
     }
 
@@ -88,14 +88,14 @@ impl Table {
     }
 
     /// As [`Self::fit`], but cuts off the front. gRPC methods differ only at their ends.
-    pub(crate) fn fit_keeping_end(&mut self, column: usize, width_min: usize) {
+    pub(crate) fn fit_keeping_suffix(&mut self, column: usize, width_min: usize) {
         self.shorten(column, width_min, |text, kept| {
             let end = text.chars().skip(text.chars().count() - kept);
             ['…'].into_iter().chain(end).collect()
         });
     }
 
-    fn shorten(&mut self, column: usize, width_min: usize, cut: fn(&str, usize) -> String) {
+    fn shorten(&mut self, column: usize, width_min: usize, truncate: fn(&str, usize) -> String) {
         let columns = self.columns.len();
         let cells_width: usize = (0..columns).map(|column| self.width(column)).sum();
         let line_width = cells_width + GAP.len() * columns.saturating_sub(1);
@@ -106,7 +106,7 @@ impl Table {
 
         let cells = self.rows.iter_mut().filter_map(|row| row.get_mut(column));
         for cell in cells.filter(|cell| cell.text.chars().count() > width_max) {
-            cell.text = cut(&cell.text, width_max - 1);
+            cell.text = truncate(&cell.text, width_max - 1);
         }
     }
 

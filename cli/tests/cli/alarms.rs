@@ -57,9 +57,9 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
     ] {
         assert_eq!(registry.run(check).code, Some(7), "{check:?}");
     }
-    let refused = registry.run(&["switch", "catalog", "v44", "--output=json"]);
-    refused.assert_error(1, "rejected");
-    assert!(refused.stderr.contains("--force"), "{}", refused.stderr);
+    let rejected = registry.run(&["switch", "catalog", "v44", "--output=json"]);
+    rejected.assert_error(1, "rejected");
+    assert!(rejected.stderr.contains("--force"), "{}", rejected.stderr);
     registry.json(&["switch", "catalog", "v44", "--force"]);
 }
 
@@ -185,7 +185,7 @@ fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
 fn calls_without_an_instance_count_as_failed() {
     let registry = start_registry();
     // The instance is READY, but callers cannot connect to it.
-    let _held = registry.register("cart", "v7", "a", &unused_address().to_string());
+    let _registered = registry.register("cart", "v7", "a", &unused_address().to_string());
     let caller = ["demo", "caller", "cart", "--name", "web", "--rate", "100"];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "cart"], |status| {
@@ -203,7 +203,7 @@ fn kinds(status: &Value) -> Vec<&str> {
 #[test]
 fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
     let registry = Harness::replicas(1).ports(&["xds", "http"]).spawn(TRIMTAB);
-    let _held = registry.register("catalog", "v1", "a", &unused_address().to_string());
+    let _registered = registry.register("catalog", "v1", "a", &unused_address().to_string());
     let runtime = Runtime::new().unwrap();
     let _stream = runtime.block_on(async {
         let mut request = DiscoveryRequest {
@@ -230,10 +230,10 @@ fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
     let overview = registry.json(&["status"]);
     assert_eq!(kinds(&overview["services"][0]), kinds(&status));
     wait_until("the metric", || {
-        let is_it = |line: &str| {
+        let is_match = |line: &str| {
             line.starts_with("trimtab_service_alarms") && line.contains("updates_rejected")
         };
-        metrics(&registry).lines().any(is_it).then_some(())
+        metrics(&registry).lines().any(is_match).then_some(())
     });
 }
 

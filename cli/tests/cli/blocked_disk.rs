@@ -19,7 +19,7 @@ use trimtab_tests::proxy::Proxy;
 use trimtab_tests::registry::Registry;
 use trimtab_tests::traffic::Traffic;
 
-use crate::other_protocols::ask;
+use crate::other_protocols::dns_query;
 use crate::process::{TRIMTAB, start};
 use crate::statefulset::probe;
 
@@ -84,15 +84,15 @@ impl Replica {
 
     /// Whether it serves xDS, serves DNS, and is ready.
     fn serves(&self) -> [bool; 3] {
-        let answer = ask(&self.dns.to_string(), "catalog.trimtab.", RecordType::A);
+        let response = dns_query(&self.dns.to_string(), "catalog.trimtab.", RecordType::A);
         [
             TcpStream::connect(self.xds).is_ok(),
-            answer.metadata.response_code == ResponseCode::NoError,
+            response.metadata.response_code == ResponseCode::NoError,
             probe(self.http, "/readyz") == Some(200),
         ]
     }
 
-    fn until_it_serves(&self, serves: bool) {
+    fn wait_until_serving(&self, serves: bool) {
         let what = format!("xDS, DNS and readiness to be {serves}");
         wait_until(&what, || (self.serves() == [serves; 3]).then_some(()));
     }
@@ -103,7 +103,7 @@ fn start_replicas() -> (Registry, [Replica; 3]) {
     let harness = Harness::replicas(3).default_election_timeout();
     let mut registry = harness.ports(&["xds", "dns", "http"]).prepare(TRIMTAB);
     let replicas = [1, 2, 3].map(|id| Replica::start(&mut registry, id));
-    registry.until_ready(&[1, 2, 3]);
+    registry.wait_until_ready(&[1, 2, 3]);
     (registry, replicas)
 }
 
@@ -116,17 +116,21 @@ fn register(instance: &Instance, endpoint: &str) -> Process {
 }
 
 /// Waits until `cluster status` names the disk of a replica.
-fn until_alarm(registry: &Registry, id: u64) {
+fn wait_for_alarm(registry: &Registry, id: u64) {
     wait_until("the alarm replica_disk", || {
         let status = registry.run(&["cluster", "status", "--output", "json"]);
         let status: Value = serde_json::from_str(&status.stdout).ok()?;
-        let names_it =
+        let mentions_replica =
             |alarm: &&Value| alarm["kind"] == "replica_disk" && alarm["replica_id"] == id;
-        status["alarms"].as_array()?.iter().find(names_it).map(drop)
+        status["alarms"]
+            .as_array()?
+            .iter()
+            .find(mentions_replica)
+            .map(drop)
     });
 }
 
-fn clients_leave(choose: fn(&Registry) -> u64) {
+fn assert_clients_fail_over(choose: fn(&Registry) -> u64) {
     let (registry, replicas) = start_replicas();
     let id = choose(&registry);
     let (blocked, others) = (&replicas[id as usize - 1], registry.others(&[id]));
@@ -145,15 +149,15 @@ fn clients_leave(choose: fn(&Registry) -> u64) {
     let client = Client::new(&balancer.address()).unwrap();
     let catalog = runtime.block_on(async { client.service("catalog").connect().await.unwrap() });
     let traffic = Traffic::start(&CatalogClient::new(catalog), 1);
-    runtime.block_on(traffic.reaches("v2"));
+    runtime.block_on(traffic.wait_for_group("v2"));
     balancer.set_targets(&Vec::from_iter(registry.endpoints().split(',')));
 
     blocked.volume.fsfreeze("--freeze");
     change("rollback");
-    runtime.block_on(traffic.reaches("v1"));
-    runtime.block_on(traffic.end_without_failure());
-    blocked.until_it_serves(false);
-    until_alarm(&registry, id);
+    runtime.block_on(traffic.wait_for_group("v1"));
+    runtime.block_on(traffic.stop_and_assert_no_failures());
+    blocked.wait_until_serving(false);
+    wait_for_alarm(&registry, id);
     let removal = wait_at_most(LONGER_THAN_TTL, || {
         let view = registry.run_at(&others, &["resolve", "catalog", "--output", "json"]);
         Some(view.json()).filter(|view| view["instances"][1].is_null())
@@ -161,17 +165,17 @@ fn clients_leave(choose: fn(&Registry) -> u64) {
     assert_eq!(removal, None);
 
     blocked.volume.fsfreeze("--unfreeze");
-    blocked.until_it_serves(true);
+    blocked.wait_until_serving(true);
 }
 
 #[test]
 fn clients_leave_a_leader_whose_disk_blocks() {
-    clients_leave(Registry::leader);
+    assert_clients_fail_over(Registry::leader);
 }
 
 #[test]
 fn clients_leave_a_follower_whose_disk_blocks() {
-    clients_leave(|registry| registry.others(&[registry.leader()])[0]);
+    assert_clients_fail_over(|registry| registry.others(&[registry.leader()])[0]);
 }
 
 #[test]
@@ -186,14 +190,14 @@ fn replica_whose_disk_blocks_serves_while_no_other_one_can() {
         &registry.others(&[id]),
         &["switch", "catalog", "v1", "--no-wait"],
     );
-    blocked.until_it_serves(false);
+    blocked.wait_until_serving(false);
 
     registry.kill(registry.others(&[id])[0]);
-    blocked.until_it_serves(true);
-    let refusal = wait_at_most(LONGER_THAN_TTL, || {
+    blocked.wait_until_serving(true);
+    let rejection = wait_at_most(LONGER_THAN_TTL, || {
         Some(blocked.serves()).filter(|serves| *serves != [true; 3])
     });
-    assert_eq!(refusal, None);
+    assert_eq!(rejection, None);
     let view = registry.run_at(&[id], &["resolve", "catalog", "--output", "json"]);
     assert_eq!(view.json()["instances"][0]["group"], "v1");
     // The Raft thread waits for the disk, so a list must not need that thread.

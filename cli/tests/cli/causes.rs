@@ -76,7 +76,7 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
     std::fs::write(&file, url).unwrap();
     let flag = format!("--webhook-url-file={}", file.path().display());
     let registry = Harness::replicas(1).flags(&[flag]).spawn(TRIMTAB);
-    let _programs = [
+    let _processes = [
         "demo server stock v3 v3",
         "demo server stock v4 v4 --fail 70%",
         "demo server cart v1 v1 --calls stock",
@@ -92,11 +92,11 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
     });
     assert_eq!(status["services"][0]["service"], "stock");
 
-    let shown = |service| {
-        let shown = registry.run(&["status", service]).stdout;
-        shown.split_whitespace().collect::<Vec<_>>().join(" ")
+    let printed = |service| {
+        let printed = registry.run(&["status", service]).stdout;
+        printed.split_whitespace().collect::<Vec<_>>().join(" ")
     };
-    let (symptom, cause) = (shown("a-front"), shown("stock"));
+    let (symptom, cause) = (printed("a-front"), printed("stock"));
     assert!(
         symptom.contains("cause is stock, which it calls through cart"),
         "{symptom}"
@@ -124,7 +124,7 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
 #[test]
 fn caller_gives_no_advice_about_a_rollout_whose_old_release_fails() {
     let registry = Harness::replicas(1).spawn(TRIMTAB);
-    let _programs = [
+    let _processes = [
         "demo server stock v1 v1 --fail 100%",
         "demo server stock v2 v2",
         "demo server cart v1 v1 --calls stock",
@@ -156,7 +156,7 @@ fn caller_gives_no_advice_about_a_rollout_whose_old_release_fails() {
 fn innocent_release_is_not_blamed_for_a_dependency_without_instances() {
     let registry = Harness::replicas(1).spawn(TRIMTAB);
     let stock = start(&registry, "demo server stock v1 v1");
-    let _programs = [
+    let _processes = [
         "demo server cart v1 v1 --calls stock",
         "demo server cart v2 v2 --calls stock",
         "demo server front v1 v1 --calls cart",
@@ -202,7 +202,7 @@ fn dependency_without_an_alarm_is_no_cause() {
 fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
     let registry = Harness::replicas(1).spawn(TRIMTAB);
     let words = |line: &'static str| Vec::from_iter(line.split(' '));
-    let programs = [
+    let processes = [
         "demo server stock v3 v3",
         "demo server stock v4 v4 --fail 100%",
         "demo server cart v1 v1 --calls stock",
@@ -217,7 +217,7 @@ fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
     });
     // With steps of a second, a baseline needs the calls of 36 seconds.
     for _ in 0..40 * 50 {
-        programs[5].line();
+        processes[5].line();
     }
     // A busy machine changes the latencies and the open calls, so they are not compared.
     registry.json(&words(
@@ -233,6 +233,6 @@ fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
     });
     assert_eq!(share(), 5_000);
     registry.json(&words("rollback stock v4"));
-    registry.print(&words("rollout wait front --timeout=4m"));
+    registry.stdout(&words("rollout wait front --timeout=4m"));
     assert_eq!(share(), 10_000);
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
-use trimtab_tests::process::{Done, Process};
+use trimtab_tests::process::{CommandOutput, Process};
 use trimtab_tests::registry::Registry;
 
 use crate::process::{TRIMTAB, run, trimtab};
@@ -18,7 +18,7 @@ use crate::process::{TRIMTAB, run, trimtab};
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Three replicas. The instances and callers are programs of `trimtab demo`.
-struct Stage {
+struct Fixture {
     certificates: Certificates,
     registry: Registry,
     requests: Arc<Mutex<Requests>>,
@@ -32,24 +32,24 @@ struct Requests {
     errors: Vec<String>,
 }
 
-impl Stage {
+impl Fixture {
     /// Starts three replicas with these flags. `TLS` stands for `--tls` with the certificate of the
     /// replica.
     fn start(flags: &[&str]) -> Self {
-        let mut stage = Self {
+        let mut fixture = Self {
             certificates: Certificates::default(),
             registry: Harness::replicas(3).prepare(TRIMTAB),
             requests: Arc::default(),
         };
-        for id in stage.registry.ids() {
-            stage.start_replica(id, flags);
+        for id in fixture.registry.ids() {
+            fixture.start_replica(id, flags);
         }
-        stage.registry.until_ready(&[1, 2, 3]);
-        stage
+        fixture.registry.wait_until_ready(&[1, 2, 3]);
+        fixture
     }
 
     fn start_replica(&mut self, id: u64, flags: &[&str]) {
-        let tls = self.certificates.of(&format!("replica/{id}"));
+        let tls = self.certificates.dir_for(&format!("replica/{id}"));
         let flags = flags.iter().map(|flag| match *flag {
             "TLS" => format!("--tls={}", tls.display()),
             flag => flag.to_owned(),
@@ -69,14 +69,14 @@ impl Stage {
     }
 
     /// Starts `trimtab demo` with these arguments. `role` selects the certificate. `None`: no TLS.
-    fn start_program(&self, name: &str, arguments: &[&str], role: Option<&str>) -> Process {
+    fn start_process(&self, name: &str, arguments: &[&str], role: Option<&str>) -> Process {
         let endpoints = self.registry.endpoints();
         let mut command = trimtab(&[&["demo"], arguments, &["--endpoints", &endpoints]].concat());
         if let Some(role) = role {
-            command.arg("--tls").arg(self.certificates.of(role));
+            command.arg("--tls").arg(self.certificates.dir_for(role));
         }
         let (requests, caller) = (Arc::clone(&self.requests), name.to_owned());
-        let log = &PathBuf::from(self.registry.beside(""));
+        let log = &PathBuf::from(self.registry.temp_path(""));
         Process::start(name, command, log, move |line| {
             let mut requests = requests.lock().unwrap();
             match serde_json::from_str::<Value>(&line) {
@@ -90,14 +90,14 @@ impl Stage {
     }
 
     fn start_instance(&self, id: &str, role: Option<&str>) -> Process {
-        let instance = self.start_program(id, &["server", "catalog", "v1", id], role);
+        let instance = self.start_process(id, &["server", "catalog", "v1", id], role);
         self.wait_for_lines(id, 1);
         instance
     }
 
     fn start_caller(&self, name: &str, role: Option<&str>) -> Process {
         let caller = ["caller", "catalog", "--name", name, "--rate", "50"];
-        let caller = self.start_program(name, &caller, role);
+        let caller = self.start_process(name, &caller, role);
         self.wait_for_lines(name, 10);
         caller
     }
@@ -117,7 +117,7 @@ impl Stage {
         self.wait_for_lines(caller, before.unwrap_or_default() + 50);
     }
 
-    fn run(&self, arguments: &[&str], tls: Option<&Path>) -> Done {
+    fn run(&self, arguments: &[&str], tls: Option<&Path>) -> CommandOutput {
         let endpoints = self.registry.endpoints();
         let mut arguments = [arguments, &["--endpoints", &endpoints]].concat();
         let tls = tls.map(|directory| directory.to_str().unwrap().to_owned());
@@ -131,7 +131,7 @@ impl Stage {
     /// connected or have disconnected.
     fn plaintext_clients(&self, are_connected: bool) -> String {
         let list = ["auth", "clients", "--plaintext", "--output", "json"];
-        let operator = self.certificates.of("operator/ann");
+        let operator = self.certificates.dir_for("operator/ann");
         let list = self.run(&list, Some(&operator)).json();
         let clients = list["clients"].as_array().unwrap().iter();
         let clients = clients.filter(|client| client["disconnected_at"].is_null() == are_connected);
@@ -162,43 +162,43 @@ fn end(mut caller: Process) {
 
 #[test]
 fn cluster_moves_to_tls_and_back_without_a_failed_call() {
-    let mut stage = Stage::start(&[]);
-    let plain_instance = stage.start_instance("plain", None);
-    let plain_caller = stage.start_caller("plain-caller", None);
+    let mut fixture = Fixture::start(&[]);
+    let plain_instance = fixture.start_instance("plain", None);
+    let plain_caller = fixture.start_caller("plain-caller", None);
 
-    stage.restart_replicas(&["TLS", "--allow-plaintext"]);
-    let instance = stage.start_instance("secure", Some("service/catalog"));
-    let caller = stage.start_caller("secure-caller", Some("service/shop"));
-    stage.wait_for_requests("plain-caller");
-    let connected = stage.plaintext_clients(true);
+    fixture.restart_replicas(&["TLS", "--allow-plaintext"]);
+    let instance = fixture.start_instance("secure", Some("service/catalog"));
+    let caller = fixture.start_caller("secure-caller", Some("service/shop"));
+    fixture.wait_for_requests("plain-caller");
+    let connected = fixture.plaintext_clients(true);
     for client in ["caller plain-caller", "instance catalog/plain"] {
         assert!(connected.contains(client), "{client}: {connected}");
     }
     assert!(!connected.contains("secure"), "{connected}");
-    stage.drain("plain", None);
+    fixture.drain("plain", None);
     end(plain_caller);
     drop(plain_instance);
-    let past = stage.plaintext_clients(false);
+    let past = fixture.plaintext_clients(false);
     for client in ["caller plain-caller", "request GetRevision"] {
         assert!(past.contains(client), "{client}: {past}");
     }
 
-    stage.restart_replicas(&["TLS"]);
-    stage.wait_for_requests("secure-caller");
-    let refused = stage.run(&["services", "--timeout", "2s", "--output=json"], None);
-    refused.assert_error(1, "unauthenticated");
+    fixture.restart_replicas(&["TLS"]);
+    fixture.wait_for_requests("secure-caller");
+    let rejected = fixture.run(&["services", "--timeout", "2s", "--output=json"], None);
+    rejected.assert_error(1, "unauthenticated");
 
-    stage.restart_replicas(&["TLS", "--allow-plaintext"]);
-    let plain_instance = stage.start_instance("plain-again", None);
-    let plain_caller = stage.start_caller("plain-caller-again", None);
-    stage.drain("secure", None);
+    fixture.restart_replicas(&["TLS", "--allow-plaintext"]);
+    let plain_instance = fixture.start_instance("plain-again", None);
+    let plain_caller = fixture.start_caller("plain-caller-again", None);
+    fixture.drain("secure", None);
     end(caller);
     drop(instance);
-    stage.restart_replicas(&[]);
-    stage.wait_for_requests("plain-caller-again");
+    fixture.restart_replicas(&[]);
+    fixture.wait_for_requests("plain-caller-again");
     end(plain_caller);
     drop(plain_instance);
-    assert_eq!(stage.requests.lock().unwrap().errors, [""; 0]);
+    assert_eq!(fixture.requests.lock().unwrap().errors, [""; 0]);
 }
 
 /// The certificate that a server presents, as PEM.
@@ -206,20 +206,23 @@ fn presented(address: &str, directory: &Path) -> String {
     let file = |name| directory.join(name).to_str().unwrap().to_owned();
     let (certificate, key) = (file("tls.crt"), file("tls.key"));
     let arguments = ["-tls1_3", "-cert", &certificate, "-key", &key];
-    let shown = crate::security::openssl(address, &arguments);
-    let begin = shown.find("-----BEGIN").unwrap_or(shown.len());
-    let end = shown.find("-----END").unwrap_or(shown.len());
-    shown[begin..end].to_owned()
+    let printed = crate::security::openssl(address, &arguments);
+    let begin = printed.find("-----BEGIN").unwrap_or(printed.len());
+    let end = printed.find("-----END").unwrap_or(printed.len());
+    printed[begin..end].to_owned()
 }
 
 #[cfg(feature = "full")]
 #[test]
 fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
-    let stage = Stage::start(&["TLS"]);
-    let _instances = ["a", "b"].map(|id| stage.start_instance(id, Some("service/catalog")));
-    let caller = stage.start_caller("shop", Some("service/shop"));
+    let fixture = Fixture::start(&["TLS"]);
+    let _instances = ["a", "b"].map(|id| fixture.start_instance(id, Some("service/catalog")));
+    let caller = fixture.start_caller("shop", Some("service/shop"));
     let next = Certificates::default();
-    let (old_ca, new_ca) = (stage.certificates.of("reader"), next.of("reader"));
+    let (old_ca, new_ca) = (
+        fixture.certificates.dir_for("reader"),
+        next.dir_for("reader"),
+    );
     let ca = |directory: &Path| fs::read_to_string(directory.join("ca.crt")).unwrap();
     let both = ca(&old_ca) + &ca(&new_ca);
     let roles = [
@@ -229,7 +232,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
         "service/catalog",
         "service/shop",
     ];
-    let directories: Vec<PathBuf> = roles.map(|role| stage.certificates.of(role)).into();
+    let directories: Vec<PathBuf> = roles.map(|role| fixture.certificates.dir_for(role)).into();
 
     let replace = |name: &str, contents: &str, directory: &Path| {
         fs::write(directory.join("new"), contents).unwrap();
@@ -240,7 +243,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     for directory in &directories {
         replace("ca.crt", &both, directory);
     }
-    stage.wait_for_requests("shop");
+    fixture.wait_for_requests("shop");
     for (role, directory) in roles.iter().zip(&directories) {
         next.issue(role, SystemTime::now(), HOUR, directory);
         replace("ca.crt", &both, directory);
@@ -248,45 +251,45 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     for (id, directory) in (1..=3).zip(&directories) {
         let expected = fs::read_to_string(directory.join("tls.crt")).unwrap();
         wait_until(&format!("the new certificate of replica {id}"), || {
-            let presented = presented(&stage.registry.address(id), directory);
+            let presented = presented(&fixture.registry.address(id), directory);
             (presented.len() > 100 && expected.starts_with(&presented)).then_some(())
         });
     }
     for directory in &directories {
         replace("ca.crt", &ca(&new_ca), directory);
     }
-    stage.wait_for_requests("shop");
+    fixture.wait_for_requests("shop");
 
     // New connections work. Replicas refuse certificates of the old CA.
-    let operator = next.of("operator/ann");
-    let status = stage.run(&["status", "catalog"], Some(&operator));
+    let operator = next.dir_for("operator/ann");
+    let status = fixture.run(&["status", "catalog"], Some(&operator));
     assert!(
         status.stdout.contains("2/2"),
         "{}{}",
         status.stdout,
         status.stderr
     );
-    let another = stage.start_caller("another", Some("service/shop"));
-    stage.wait_for_requests("another");
-    let old = stage.certificates.of("operator/ann");
-    let refused = stage.run(
+    let another = fixture.start_caller("another", Some("service/shop"));
+    fixture.wait_for_requests("another");
+    let old = fixture.certificates.dir_for("operator/ann");
+    let rejected = fixture.run(
         &["services", "--timeout", "2s", "--output=json"],
         Some(&old),
     );
-    refused.assert_error(1, "unauthenticated");
+    rejected.assert_error(1, "unauthenticated");
     end(another);
     end(caller);
-    assert_eq!(stage.requests.lock().unwrap().errors, [""; 0]);
+    assert_eq!(fixture.requests.lock().unwrap().errors, [""; 0]);
 }
 
 #[test]
 fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
-    let mut stage = Stage::start(&["TLS"]);
-    let _instance = stage.start_instance("a", Some("service/catalog"));
-    let caller = stage.start_caller("shop", Some("service/shop"));
-    let operator = stage.certificates.of("operator/ann");
+    let mut fixture = Fixture::start(&["TLS"]);
+    let _instance = fixture.start_instance("a", Some("service/catalog"));
+    let caller = fixture.start_caller("shop", Some("service/shop"));
+    let operator = fixture.certificates.dir_for("operator/ann");
     let switch = ["switch", "catalog", "v1", "--no-wait", "--timeout", "5s"];
-    assert_eq!(stage.run(&switch, Some(&operator)).code, Some(0));
+    assert_eq!(fixture.run(&switch, Some(&operator)).code, Some(0));
     for role in [
         "replica/1",
         "replica/2",
@@ -296,55 +299,59 @@ fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
         "operator/ann",
     ] {
         let expired = SystemTime::now() - HOUR - Duration::from_secs(1);
-        stage
+        fixture
             .certificates
-            .issue(role, expired, HOUR, &stage.certificates.of(role));
+            .issue(role, expired, HOUR, &fixture.certificates.dir_for(role));
     }
     // After the restart, each new connection has expired certificates on both sides.
-    stage.restart_replicas(&["TLS"]);
-    stage.wait_for_requests("shop");
-    let status = stage.run(&["status", "catalog"], Some(&operator));
+    fixture.restart_replicas(&["TLS"]);
+    fixture.wait_for_requests("shop");
+    let status = fixture.run(&["status", "catalog"], Some(&operator));
     assert!(
         status.stdout.contains("1/1"),
         "{}{}",
         status.stdout,
         status.stderr
     );
-    let refused = stage.run(&switch, Some(&operator));
-    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
-    assert!(refused.stderr.contains("has expired"), "{}", refused.stderr);
-    assert!(!refused.stderr.contains("may have"), "{}", refused.stderr);
+    let rejected = fixture.run(&switch, Some(&operator));
+    assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
+    assert!(
+        rejected.stderr.contains("has expired"),
+        "{}",
+        rejected.stderr
+    );
+    assert!(!rejected.stderr.contains("may have"), "{}", rejected.stderr);
 
-    stage
+    fixture
         .certificates
         .issue("operator/ann", SystemTime::now(), HOUR, &operator);
-    assert_eq!(stage.run(&switch, Some(&operator)).code, Some(0));
+    assert_eq!(fixture.run(&switch, Some(&operator)).code, Some(0));
     end(caller);
-    assert_eq!(stage.requests.lock().unwrap().errors, [""; 0]);
+    assert_eq!(fixture.requests.lock().unwrap().errors, [""; 0]);
 }
 
 #[test]
 fn replica_without_grace_waits_for_its_new_certificate() {
-    let mut stage = Stage::start(&["TLS", "--expired-cert-grace", "0s"]);
-    let directory = stage.certificates.of("replica/3");
-    stage.registry.stop(3);
+    let mut fixture = Fixture::start(&["TLS", "--expired-cert-grace", "0s"]);
+    let directory = fixture.certificates.dir_for("replica/3");
+    fixture.registry.stop(3);
     let expired = SystemTime::now() - HOUR - Duration::from_secs(1);
-    stage
+    fixture
         .certificates
         .issue("replica/3", expired, HOUR, &directory);
-    stage.start_replica(3, &["TLS", "--expired-cert-grace", "0s"]);
-    let operator = stage.certificates.of("operator/ann");
-    let is_reachable = |stage: &Stage| {
-        let status = stage.run(&["cluster", "status", "--output", "json"], Some(&operator));
+    fixture.start_replica(3, &["TLS", "--expired-cert-grace", "0s"]);
+    let operator = fixture.certificates.dir_for("operator/ann");
+    let is_reachable = |fixture: &Fixture| {
+        let status = fixture.run(&["cluster", "status", "--output", "json"], Some(&operator));
         let replicas = status.json()["replicas"].as_array().unwrap().clone();
         replicas
             .iter()
             .any(|replica| replica["id"] == 3 && replica["reachable"] == true)
     };
-    assert!(!is_reachable(&stage));
-    stage
+    assert!(!is_reachable(&fixture));
+    fixture
         .certificates
         .issue("replica/3", SystemTime::now(), HOUR, &directory);
-    wait_until("replica 3", || is_reachable(&stage).then_some(()));
-    stage.registry.process(3).line();
+    wait_until("replica 3", || is_reachable(&fixture).then_some(()));
+    fixture.registry.process(3).line();
 }

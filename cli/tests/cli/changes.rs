@@ -25,7 +25,7 @@ fn registry() -> (Registry, Vec<Process>) {
 
 #[test]
 fn changes_have_a_stable_json_form() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let reason = ["--reason", "golden"];
     let change = |verb: &[&str]| registry.json(&[verb, &reason].concat());
     golden::check_json(
@@ -63,7 +63,7 @@ fn changes_have_a_stable_json_form() {
 
 #[test]
 fn a_change_shows_before_and_after() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let done = registry.run(&["switch", "catalog", "v42", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert_eq!(
@@ -77,17 +77,17 @@ fn a_change_shows_before_and_after() {
 
 #[test]
 fn policy_change_is_printed_and_in_history_and_status() {
-    let (registry, _held) = registry();
-    let shown = registry.run(&["policy", "catalog"]);
-    assert_eq!(shown.code, Some(0), "{}", shown.stderr);
+    let (registry, _registered) = registry();
+    let printed = registry.run(&["policy", "catalog"]);
+    assert_eq!(printed.code, Some(0), "{}", printed.stderr);
     assert!(
-        shown
+        printed
             .stdout
             .contains("balancing    least-loaded  least-loaded\n")
     );
     let revision = registry.json(&["policy", "catalog"])["route_revision"].clone();
 
-    let asked = [
+    let requested = [
         "policy",
         "catalog",
         "--balancing",
@@ -95,14 +95,14 @@ fn policy_change_is_printed_and_in_history_and_status() {
         "--subset-size",
         "50",
     ];
-    let dry = registry.run(&[&asked[..], &["--dry-run"]].concat());
+    let dry = registry.run(&[&requested[..], &["--dry-run"]].concat());
     assert!(dry.stderr.contains("dry run"), "{}", dry.stderr);
     assert_eq!(
         registry.json(&["policy", "catalog"])["route_revision"],
         revision
     );
 
-    let done = registry.run(&[&asked[..], &["--wait", "--reason", "try it"]].concat());
+    let done = registry.run(&[&requested[..], &["--wait", "--reason", "try it"]].concat());
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert_eq!(
         done.stdout,
@@ -112,7 +112,7 @@ fn policy_change_is_printed_and_in_history_and_status() {
     );
     assert!(done.stderr.contains(" in effect"), "{}", done.stderr);
 
-    let again = registry.run(&asked);
+    let again = registry.run(&requested);
     assert!(
         again.stderr.contains("nothing to change"),
         "{}",
@@ -120,7 +120,7 @@ fn policy_change_is_printed_and_in_history_and_status() {
     );
     let late = registry.run(
         &[
-            &asked[..],
+            &requested[..],
             &["--defaults", "--expect-revision", "1", "--output=json"],
         ]
         .concat(),
@@ -128,13 +128,13 @@ fn policy_change_is_printed_and_in_history_and_status() {
     late.assert_error(1, "conflict");
 
     let history = registry.run(&["history", "catalog", "--limit", "1"]).stdout;
-    let told =
+    let reported =
         "policy: balancing least-loaded, subset-size all -> balancing round-robin, subset-size 50";
     let words: Vec<&str> = history.split_whitespace().collect();
-    assert!(words.join(" ").contains(told), "{history}");
+    assert!(words.join(" ").contains(reported), "{history}");
     let status = registry.run(&["status", "catalog"]).stdout;
-    let told = "\npolicy: balancing round-robin, subset-size 50\n";
-    assert!(status.contains(told), "{status}");
+    let reported = "\npolicy: balancing round-robin, subset-size 50\n";
+    assert!(status.contains(reported), "{status}");
 
     let back = registry.run(&["rollback", "catalog", "--step"]);
     assert_eq!(back.code, Some(0), "{}", back.stderr);
@@ -149,7 +149,7 @@ fn policy_change_is_printed_and_in_history_and_status() {
 /// another change.
 #[test]
 fn concurrent_changes_of_different_settings_all_hold() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let settings = [
         ["--balancing", "round-robin"],
         ["--prefer-zone", "on"],
@@ -157,9 +157,9 @@ fn concurrent_changes_of_different_settings_all_hold() {
         ["--slow-start", "20s"],
         ["--ejection-time", "10s"],
     ];
-    let asked =
+    let requested =
         settings.map(|[flag, value]| registry.start_command(&["policy", "catalog", flag, value]));
-    for mut one in asked {
+    for mut one in requested {
         assert_eq!(one.wait().code(), Some(0));
     }
     let policy = registry.json(&["policy", "catalog"])["policy"].clone();
@@ -172,18 +172,18 @@ fn concurrent_changes_of_different_settings_all_hold() {
 
 #[test]
 fn a_policy_out_of_range_is_refused_with_field_value_and_rule() {
-    let (registry, _held) = registry();
-    let refused = registry.run(&["policy", "catalog", "--slow-start", "2h"]);
-    assert_eq!(refused.code, Some(2));
-    let said = "--slow-start must be 0 ms to 1 h, but is \"2 h\"";
-    assert!(refused.stderr.contains(said), "{}", refused.stderr);
+    let (registry, _registered) = registry();
+    let rejected = registry.run(&["policy", "catalog", "--slow-start", "2h"]);
+    assert_eq!(rejected.code, Some(2));
+    let output = "--slow-start must be 0 ms to 1 h, but is \"2 h\"";
+    assert!(rejected.stderr.contains(output), "{}", rejected.stderr);
     let unknown = registry.run(&["policy", "nobody", "--slow-start", "2s", "--output=json"]);
     unknown.assert_error(1, "not_found");
 }
 
 #[test]
 fn a_group_that_cannot_carry_the_calls_is_refused_with_the_numbers() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let _second = registry.register("catalog", "v41", "a2", "127.0.0.1:9003");
     let done = registry.run(&["switch", "catalog", "v42", "--output=json"]);
     done.assert_error(3, "not_ready");
@@ -197,7 +197,7 @@ fn a_group_that_cannot_carry_the_calls_is_refused_with_the_numbers() {
 
 #[test]
 fn wait_ends_when_enough_instances_are_ready() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let early = ["wait", "catalog", "v42", "--ready", "2"];
     let early = registry.run(&[&early[..], &["--timeout", SHORT_TIMEOUT]].concat());
     assert_eq!(early.code, Some(3), "{}", early.stderr);
@@ -220,7 +220,7 @@ fn wait_ends_when_enough_instances_are_ready() {
 
 #[test]
 fn outdated_expected_revision_is_refused_with_the_newer_change() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let revision = registry.json(&["history", "catalog"])[0]["revision"].to_string();
     let expect = |revision: &str| {
         let canary = ["canary", "catalog", "v42", "--actor", "ann"];
@@ -236,14 +236,14 @@ fn outdated_expected_revision_is_refused_with_the_newer_change() {
 
 #[test]
 fn a_change_with_the_same_id_is_made_once() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let canary = ["canary", "catalog", "v42", "--request-id", "deploy-42"];
     let first = registry.json(&canary);
     registry.json(&["rollback", "catalog"]);
     let again = registry.run(&[&canary[..], &["--output", "json"]].concat());
     assert_eq!(again.code, Some(1), "{}", again.stderr);
-    let told: Value = serde_json::from_str(&again.stdout).unwrap();
-    assert_eq!(told["revision"], first["revision"]);
+    let reported: Value = serde_json::from_str(&again.stdout).unwrap();
+    assert_eq!(reported["revision"], first["revision"]);
     let error: Value = serde_json::from_str(again.stderr.lines().last().unwrap()).unwrap();
     assert_eq!(error["error"]["reason"], "replaced");
     let history = registry.json(&["history", "catalog"]);
@@ -252,7 +252,7 @@ fn a_change_with_the_same_id_is_made_once() {
 
 #[test]
 fn caller_without_ack_is_named() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let _laggard = Laggard::watch(&registry.endpoints(), "catalog");
     let watched = |status: &Value| status["callers"] == 1;
     registry.until(&["status", "catalog"], watched);
@@ -266,8 +266,8 @@ fn caller_without_ack_is_named() {
     let rollback = ["rollback", "catalog"];
     let done = registry.run(&[&rollback[..], &wait, &json].concat());
     assert_eq!(done.code, Some(4));
-    let made: Value = serde_json::from_str(&done.stdout).unwrap();
-    assert_eq!(made["changes"][0]["kind"], "rollback");
+    let applied: Value = serde_json::from_str(&done.stdout).unwrap();
+    assert_eq!(applied["changes"][0]["kind"], "rollback");
     let error: Value = serde_json::from_str(done.stderr.lines().last().unwrap()).unwrap();
     assert_eq!(error["error"]["reason"], "wait_timeout");
     assert_eq!(error["acks"]["complete"], false);
@@ -344,7 +344,7 @@ impl Laggard {
 
 #[test]
 fn several_services_switch_at_one_revision() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let _cart = [
         registry.register("cart", "v16", "c1", "127.0.0.1:9011"),
         registry.register("cart", "v17", "d1", "127.0.0.1:9012"),
@@ -353,8 +353,8 @@ fn several_services_switch_at_one_revision() {
     let changes = outcome["changes"].as_array().unwrap();
     assert_eq!(changes.len(), 2);
     assert!(changes.iter().all(|c| c["revision"] == outcome["revision"]));
-    let refused = registry.run(&["switch", "catalog=v41", "cart=v99"]);
-    assert_ne!(refused.code, Some(0));
+    let rejected = registry.run(&["switch", "catalog=v41", "cart=v99"]);
+    assert_ne!(rejected.code, Some(0));
     let route = registry.json(&["resolve", "catalog"]);
     assert_eq!(route["route"]["weights"], json!({"v42": 10_000}));
     let back = registry.json(&["rollback", "catalog=v42", "cart=v17"]);
@@ -367,16 +367,16 @@ fn release_is_taken_back_whole_and_once() {
     let (registry, mut held) = registry();
     let _next = registry.register("catalog", "v43", "c1", "127.0.0.1:9003");
     let weights = || registry.json(&["resolve", "catalog"])["route"]["weights"].clone();
-    let ask = |arguments: &[&str]| {
+    let run_command = |arguments: &[&str]| {
         let done = registry.run(arguments);
         assert_eq!(done.code, Some(0), "{arguments:?}: {}", done.stderr);
         done
     };
-    ask(&["switch", "catalog", "v42"]);
+    run_command(&["switch", "catalog", "v42"]);
     for share in ["1", "10", "50"] {
-        ask(&["canary", "catalog", "v43", "--share", share]);
+        run_command(&["canary", "catalog", "v43", "--share", share]);
     }
-    ask(&["switch", "catalog", "v43"]);
+    run_command(&["switch", "catalog", "v43"]);
 
     let rollback = |actor| ["rollback", "catalog", "--actor", actor, "--wait"];
     let both = ["ann", "bob"].map(|actor| registry.start_command(&rollback(actor)));
@@ -387,22 +387,22 @@ fn release_is_taken_back_whole_and_once() {
     let history = registry.json(&["history", "catalog", "--limit", "2"]);
     assert_eq!(history[1]["kind"], "switch");
     let first = history[0]["actor"].as_str().unwrap();
-    let again = ask(&["rollback", "catalog"]);
-    for said in [first, "v42 100%", "`trimtab rollback catalog v42`"] {
-        assert!(again.stderr.contains(said), "{}", again.stderr);
+    let again = run_command(&["rollback", "catalog"]);
+    for output in [first, "v42 100%", "`trimtab rollback catalog v42`"] {
+        assert!(again.stderr.contains(output), "{}", again.stderr);
     }
 
-    let back = ask(&["rollback", "catalog", "v42"]);
-    let said = "the calls to catalog go to v41 100%";
-    assert!(back.stderr.contains(said), "{}", back.stderr);
-    let refused = registry.run(&["rollback", "catalog", "v41", "--output=json"]);
-    refused.assert_error(1, "rejected");
+    let back = run_command(&["rollback", "catalog", "v42"]);
+    let output = "the calls to catalog go to v41 100%";
+    assert!(back.stderr.contains(output), "{}", back.stderr);
+    let rejected = registry.run(&["rollback", "catalog", "v41", "--output=json"]);
+    rejected.assert_error(1, "rejected");
     // It does not offer the release that was rolled back.
-    assert!(!refused.stderr.contains("v42"), "{}", refused.stderr);
+    assert!(!rejected.stderr.contains("v42"), "{}", rejected.stderr);
     let usage = registry.run(&["rollback", "catalog", "v42", "--step"]);
     assert_eq!(usage.code, Some(2));
 
-    ask(&["switch", "catalog", "v42", "--retry"]);
+    run_command(&["switch", "catalog", "v42", "--retry"]);
     assert_eq!(held.remove(0).terminate(), Some(0));
     let unready = registry.run(&["rollback", "catalog", "--output=json"]);
     unready.assert_error(3, "not_ready");
@@ -411,7 +411,7 @@ fn release_is_taken_back_whole_and_once() {
 
 #[test]
 fn rollback_to_a_revision_restores_its_route() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let found = registry.json(&["history", "catalog"])[0]["revision"].to_string();
     registry.json(&["canary", "catalog", "v42", "--share", "5"]);
     registry.json(&["canary", "catalog", "v42", "--share", "10"]);
@@ -425,14 +425,14 @@ fn rollback_to_a_revision_restores_its_route() {
         found
     );
     for unknown in ["1", "99999"] {
-        let refused = registry.run(&["rollback", "catalog", "--to", unknown, "--output=json"]);
-        refused.assert_error(1, "not_found");
+        let rejected = registry.run(&["rollback", "catalog", "--to", unknown, "--output=json"]);
+        rejected.assert_error(1, "not_found");
     }
 }
 
 #[test]
 fn drained_instance_is_reported_as_drained_until_undrained() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     registry.json(&["instance", "drain", "catalog", "a1"]);
     let status = |id: &str| {
         let view = registry.json(&["resolve", "catalog"]);
@@ -452,7 +452,7 @@ fn drained_instance_is_reported_as_drained_until_undrained() {
 
 #[test]
 fn drained_instance_stays_drained_over_a_restart_for_the_given_time() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let address = "127.0.0.1:9";
     let register = || {
         let held = registry.start_command(&["register", "catalog", "v41", address]);

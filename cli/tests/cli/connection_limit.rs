@@ -17,7 +17,7 @@ use crate::process::{TRIMTAB, run};
 
 /// Starts `trimtab` with a limit of 96 open files. A replica reserves half of them, so it accepts
 /// 48 connections.
-fn start_with_few_files(arguments: &[&str]) -> Process {
+fn start_with_low_fd_limit(arguments: &[&str]) -> Process {
     let script = "ulimit -n 96 && exec \"$0\" \"$@\"";
     let command = user_command("sh", &[&["-c", script, TRIMTAB], arguments].concat());
     Process::start_with_lines("replica", command)
@@ -25,12 +25,12 @@ fn start_with_few_files(arguments: &[&str]) -> Process {
 
 /// The HTTP/2 preface and an empty SETTINGS frame. A replica closes a connection without a preface
 /// after 5 seconds.
-const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Sends [`GREETING`]. Returns whether the server responds. If not, it has closed the connection.
+/// Sends [`HTTP2_PREFACE`]. Returns whether the server responds. If not, it has closed the connection.
 fn is_served(mut connection: &TcpStream) -> bool {
     // This can fail if the server has closed the connection. Then the read fails too.
-    let _ = connection.write_all(GREETING);
+    let _ = connection.write_all(HTTP2_PREFACE);
     connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     match connection.read(&mut [0; 1]) {
         Ok(read) => read > 0,
@@ -46,7 +46,7 @@ fn client_that_leaks_connections_is_refused_before_the_replica_runs_out_of_files
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
-    let replica = start_with_few_files(&[&serve[..], &["--output", "json"]].concat());
+    let replica = start_with_low_fd_limit(&[&serve[..], &["--output", "json"]].concat());
     let ready: serde_json::Value = serde_json::from_str(&replica.line()).unwrap();
     let address = ready["address"].as_str().unwrap();
     let here = |arguments: &[&str]| run(&[arguments, &["--endpoints", address]].concat());
@@ -60,18 +60,18 @@ fn client_that_leaks_connections_is_refused_before_the_replica_runs_out_of_files
         leaked.push(connection);
     }
     assert_eq!(leaked.len(), 48);
-    let refused = here(&["services", "--timeout", "200ms", "--output=json"]);
-    refused.assert_error(3, "unavailable");
+    let rejected = here(&["services", "--timeout", "200ms", "--output=json"]);
+    rejected.assert_error(3, "unavailable");
 
     // When connections close, the replica accepts new ones at once. `cluster status` shows the
     // limit.
     leaked.truncate(46);
-    let told = here(&["cluster", "status", "--timeout", "30s"]);
-    assert_eq!(told.code, Some(0), "{}", told.stderr);
+    let reported = here(&["cluster", "status", "--timeout", "30s"]);
+    assert_eq!(reported.code, Some(0), "{}", reported.stderr);
     assert!(
-        told.stdout.contains("of at most 48 connections"),
+        reported.stdout.contains("of at most 48 connections"),
         "{}",
-        told.stdout
+        reported.stdout
     );
 }
 
@@ -80,23 +80,23 @@ fn silent_connections_are_closed_to_admit_others() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
-    let replica = start_with_few_files(&[&serve[..], &["--output", "json"]].concat());
+    let replica = start_with_low_fd_limit(&[&serve[..], &["--output", "json"]].concat());
     let ready: serde_json::Value = serde_json::from_str(&replica.line()).unwrap();
     let address = ready["address"].as_str().unwrap();
-    let silent: Vec<TcpStream> = (0..48)
+    let unresponsive: Vec<TcpStream> = (0..48)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
-    let refused = run(&[
+    let rejected = run(&[
         "services",
         "--timeout=200ms",
         "--output=json",
         "--endpoints",
         address,
     ]);
-    refused.assert_error(3, "unavailable");
-    let told = run(&["services", "--timeout=60s", "--endpoints", address]);
-    assert_eq!(told.code, Some(0), "{}", told.stderr);
-    drop(silent);
+    rejected.assert_error(3, "unavailable");
+    let reported = run(&["services", "--timeout=60s", "--endpoints", address]);
+    assert_eq!(reported.code, Some(0), "{}", reported.stderr);
+    drop(unresponsive);
 }
 
 #[test]
@@ -104,20 +104,20 @@ fn client_with_certificate_gets_the_permit_of_a_connection_that_sends_nothing() 
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let certificates = Certificates::default();
-    let [replica, caller] = ["replica/1", "service/cart"].map(|role| certificates.of(role));
+    let [replica, caller] = ["replica/1", "service/cart"].map(|role| certificates.dir_for(role));
     let [replica, caller] = [&replica, &caller].map(|directory| directory.to_str().unwrap());
     let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
     let flags = ["--tls", replica, "--output", "json"];
-    let replica = start_with_few_files(&[&serve[..], &flags].concat());
+    let replica = start_with_low_fd_limit(&[&serve[..], &flags].concat());
     let ready: serde_json::Value = serde_json::from_str(&replica.line()).unwrap();
     let address = ready["address"].as_str().unwrap();
-    let _silent: Vec<TcpStream> = (0..96)
+    let _idle: Vec<TcpStream> = (0..96)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
     // The timeout is shorter than the 20 seconds that a replica allows for a TLS handshake.
     let flags = ["--tls", caller, "--endpoints", address, "--timeout", "10s"];
-    let told = run(&[&["services"], &flags[..]].concat());
-    assert_eq!(told.code, Some(0), "{}", told.stderr);
+    let reported = run(&[&["services"], &flags[..]].concat());
+    assert_eq!(reported.code, Some(0), "{}", reported.stderr);
 }
 
 #[test]
@@ -125,10 +125,10 @@ fn operators_and_other_identities_connect_when_some_have_used_all_permits() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let certificates = Certificates::default();
-    let replica = certificates.of("replica/1");
+    let replica = certificates.dir_for("replica/1");
     let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
     let flags = ["--tls", replica.to_str().unwrap(), "--output", "json"];
-    let replica = start_with_few_files(&[&serve[..], &flags].concat());
+    let replica = start_with_low_fd_limit(&[&serve[..], &flags].concat());
     let ready: serde_json::Value = serde_json::from_str(&replica.line()).unwrap();
     let address = ready["address"].as_str().unwrap();
     let leak = async |service: &str| {
@@ -139,7 +139,7 @@ fn operators_and_other_identities_connect_when_some_have_used_all_permits() {
             let connected = connect(socket, "127.0.0.1", &credentials, Expected::HostName).await;
             if let Ok(mut connection) = connected {
                 // The server may have closed the connection already.
-                let _ = connection.write_all(GREETING).await;
+                let _ = connection.write_all(HTTP2_PREFACE).await;
                 leaked.push(connection);
             }
         }
@@ -149,15 +149,15 @@ fn operators_and_other_identities_connect_when_some_have_used_all_permits() {
     let services = ["a", "b", "c", "d", "e", "f"];
     let _leaked = services.map(|service| runtime.block_on(leak(service)));
     for role in ["operator/ann", "service/cart"] {
-        let tls = certificates.of(role);
+        let tls = certificates.dir_for(role);
         let flags = ["--tls", tls.to_str().unwrap(), "--timeout", "10s"];
-        let told = run(&[&["services", "--endpoints", address], &flags[..]].concat());
-        assert_eq!(told.code, Some(0), "{role}: {}", told.stderr);
+        let reported = run(&[&["services", "--endpoints", address], &flags[..]].concat());
+        assert_eq!(reported.code, Some(0), "{role}: {}", reported.stderr);
     }
 }
 
 /// Connects from 127.0.0.9. No replica uses this address.
-fn connect_from_elsewhere(address: SocketAddr) -> std::io::Result<TcpStream> {
+fn connect_from_other_ip(address: SocketAddr) -> std::io::Result<TcpStream> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;
@@ -191,24 +191,24 @@ fn callers_leave_connections_for_the_other_replicas() {
         let data = directory.path().join(id);
         let data = data.to_str().unwrap();
         let serve = ["serve", "--id", id, "--peers", &peers, "--data-dir", data];
-        start_with_few_files(&serve)
+        start_with_low_fd_limit(&serve)
     };
     let address = addresses[0].parse().unwrap();
-    for stage in ["founding", "restart"] {
+    for fixture in ["founding", "restart"] {
         let first = start("1");
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut callers = Vec::new();
         loop {
-            assert!(Instant::now() < deadline, "{stage}: {}", callers.len());
-            match connect_from_elsewhere(address) {
+            assert!(Instant::now() < deadline, "{fixture}: {}", callers.len());
+            match connect_from_other_ip(address) {
                 Ok(caller) if is_served(&caller) => callers.push(caller),
                 Ok(_) => break,
                 Err(_) => thread::sleep(Duration::from_millis(10)),
             }
         }
-        assert_eq!(callers.len(), 48, "{stage}");
+        assert_eq!(callers.len(), 48, "{fixture}");
         let second = start("2");
-        assert!(first.line().contains("replica 1 ready"), "{stage}");
-        assert!(second.line().contains("replica 2 ready"), "{stage}");
+        assert!(first.line().contains("replica 1 ready"), "{fixture}");
+        assert!(second.line().contains("replica 2 ready"), "{fixture}");
     }
 }

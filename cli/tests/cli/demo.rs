@@ -29,7 +29,7 @@ fn processes_using(directory: &Path) -> Vec<String> {
         .collect()
 }
 
-fn nothing_is_left(directory: &Path) {
+fn assert_cleaned_up(directory: &Path) {
     let files: Vec<_> = fs::read_dir(directory).unwrap().collect();
     assert!(files.is_empty(), "{files:?}");
     assert_eq!(processes_using(directory), Vec::<String>::new());
@@ -50,7 +50,7 @@ fn every_check_of_the_demo_passes() {
     assert_eq!(report["totals"]["releases"]["v3"]["errors"], 0);
     assert_ne!(report["totals"]["releases"]["v2"]["errors"], 0);
     assert_eq!(report["chapters"].as_array().unwrap().len(), 4);
-    nothing_is_left(directory.path());
+    assert_cleaned_up(directory.path());
 }
 
 #[test]
@@ -68,10 +68,10 @@ fn an_interrupted_demo_leaves_nothing_behind() {
         thread::sleep(Duration::from_millis(20));
     }
     kill_process(Pid::from_child(&demo), Signal::INT).unwrap();
-    let told = read_all(demo.stderr.take().unwrap());
-    assert_eq!(demo.wait().unwrap().code(), Some(1), "{told}");
-    assert!(told.contains("stopped on request"), "{told}");
-    nothing_is_left(directory.path());
+    let reported = read_all(demo.stderr.take().unwrap());
+    assert_eq!(demo.wait().unwrap().code(), Some(1), "{reported}");
+    assert!(reported.contains("stopped on request"), "{reported}");
+    assert_cleaned_up(directory.path());
 }
 
 /// The demo and other tests move calls to a group as soon as its server has printed a line.
@@ -134,7 +134,7 @@ impl Playground {
     }
 
     /// Waits until the status of a group has this count above 0.
-    fn until_counted(&self, group: &str, count: &str) {
+    fn wait_until_counted(&self, group: &str, count: &str) {
         wait_until(&format!("{count} of {group}"), || {
             let status = self.json(&["status", "catalog"]);
             let mut groups = status["groups"].as_array()?.iter();
@@ -146,7 +146,7 @@ impl Playground {
     fn end(mut self) {
         kill_process(Pid::from_child(&self.demo), Signal::INT).unwrap();
         assert_eq!(self.demo.wait().unwrap().code(), Some(0));
-        nothing_is_left(self.directory.path());
+        assert_cleaned_up(self.directory.path());
     }
 }
 
@@ -161,9 +161,9 @@ impl Drop for Playground {
 #[test]
 fn playground_has_callers_and_a_release_that_fails() {
     let playground = Playground::start();
-    playground.until_counted("v1", "requests");
+    playground.wait_until_counted("v1", "requests");
     playground.json(&["shift", "catalog", "v2=50", "v3=50"]);
-    playground.until_counted("v2", "requests");
-    playground.until_counted("v3", "errors");
+    playground.wait_until_counted("v2", "requests");
+    playground.wait_until_counted("v3", "errors");
     playground.end();
 }

@@ -16,7 +16,7 @@ use trimtab_tests::harness::Harness;
 use trimtab_tests::process::{Process, user_command};
 use trimtab_tests::registry::Registry;
 
-use crate::other_protocols::{ask, ask_over_tcp, ports};
+use crate::other_protocols::{dns_query, dns_query_tcp, ports};
 use crate::process::{TRIMTAB, read_all};
 
 /// The instances of v1 have ports from this one, and those of v2 from twice this one.
@@ -73,7 +73,7 @@ struct Haproxy {
 impl Haproxy {
     fn start(catalog: &Catalog, payload: u16) -> Self {
         let [file, socket] =
-            ["cfg", "sock"].map(|end| catalog.registry.beside(&format!("{payload}.{end}")));
+            ["cfg", "sock"].map(|end| catalog.registry.temp_path(&format!("{payload}.{end}")));
         let documented = documented("haproxy.cfg")
             .replace("10.0.0.1:7053", catalog.dns())
             .replace("10.0.0.2:7053", catalog.dns())
@@ -122,7 +122,7 @@ impl Haproxy {
     }
 }
 
-fn percent_of_v2(weights: &BTreeMap<u16, u32>) -> f64 {
+fn v2_share(weights: &BTreeMap<u16, u32>) -> f64 {
     let v2: u32 = weights.range(2 * FIRST_PORT..).map(|(_, own)| own).sum();
     100.0 * f64::from(v2) / f64::from(weights.values().sum::<u32>())
 }
@@ -134,11 +134,11 @@ fn haproxy_gets_the_shares_of_the_groups_and_keeps_its_servers() {
         for payload in [512, 1_232] {
             let haproxy = Haproxy::start(&catalog, payload);
             let mut weights = BTreeMap::new();
-            let is_right = wait_at_most(WAIT_TIMEOUT, || {
+            let is_expected = wait_at_most(WAIT_TIMEOUT, || {
                 weights = haproxy.weights();
-                ((percent_of_v2(&weights) - f64::from(percent)).abs() < 0.3).then_some(())
+                ((v2_share(&weights) - f64::from(percent)).abs() < 0.3).then_some(())
             });
-            assert!(is_right.is_some(), "{percent}%, {payload}: {weights:?}");
+            assert!(is_expected.is_some(), "{percent}%, {payload}: {weights:?}");
             let after_more_queries = || {
                 let enough = haproxy.queries() + 3;
                 wait_until("queries", || (haproxy.queries() >= enough).then_some(()));
@@ -153,12 +153,12 @@ fn haproxy_gets_the_shares_of_the_groups_and_keeps_its_servers() {
 fn client_gets_the_same_srv_records_each_time_and_more_over_tcp() {
     let catalog = Catalog::start(100, 100, 50);
     let (dns, name) = (catalog.dns(), "catalog.trimtab.");
-    let few = ask(dns, name, RecordType::SRV);
-    let many = ask_over_tcp(dns, name, RecordType::SRV);
+    let few = dns_query(dns, name, RecordType::SRV);
+    let many = dns_query_tcp(dns, name, RecordType::SRV);
     assert!(few.metadata.truncation && !many.metadata.truncation);
-    assert_eq!(ask(dns, name, RecordType::SRV).answers, few.answers);
+    assert_eq!(dns_query(dns, name, RecordType::SRV).answers, few.answers);
     assert_eq!(
-        ask_over_tcp(dns, name, RecordType::SRV).answers,
+        dns_query_tcp(dns, name, RecordType::SRV).answers,
         many.answers
     );
     let (few, many) = (ports(&few), ports(&many));
@@ -169,7 +169,7 @@ fn client_gets_the_same_srv_records_each_time_and_more_over_tcp() {
 #[test]
 fn unbound_resolves_a_service_with_a_replica_on_loopback() {
     let catalog = Catalog::start(40, 2, 50);
-    let (file, address) = (catalog.registry.beside("unbound.conf"), unused_address());
+    let (file, address) = (catalog.registry.temp_path("unbound.conf"), unused_address());
     let replica = catalog.dns().replace(':', "@");
     let documented = documented("unbound.conf")
         .replace("10.0.0.1@7053", &replica)
@@ -186,11 +186,11 @@ fn unbound_resolves_a_service_with_a_replica_on_loopback() {
         std::net::TcpStream::connect(address).ok()
     });
     let resolver = address.to_string();
-    let answer = ask(&resolver, "v2.catalog.trimtab.", RecordType::A);
-    assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
-    assert_eq!(answer.answers[0].data.to_string(), "127.0.0.1");
-    let answer = ask_over_tcp(&resolver, "_http._tcp.catalog.trimtab.", RecordType::SRV);
-    assert_eq!(ports(&answer).len(), 42);
+    let response = dns_query(&resolver, "v2.catalog.trimtab.", RecordType::A);
+    assert_eq!(response.metadata.response_code, ResponseCode::NoError);
+    assert_eq!(response.answers[0].data.to_string(), "127.0.0.1");
+    let response = dns_query_tcp(&resolver, "_http._tcp.catalog.trimtab.", RecordType::SRV);
+    assert_eq!(ports(&response).len(), 42);
 }
 
 /// dig ignores a response from another address than the one that it asked, as all resolvers do.

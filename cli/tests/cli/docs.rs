@@ -72,11 +72,11 @@ fn variables_in_deployment_files_exist() {
 fn usage_error(arguments: &str) -> Option<String> {
     // With `--help`, `trimtab` checks the arguments before it, and runs no command.
     let words: Vec<&str> = arguments.split(' ').chain(["--help"]).collect();
-    let said = run(&words).stderr;
+    let output = run(&words).stderr;
     // Other errors are about values, because texts contain placeholders such as IP:PORT.
     let errors = ["unrecognized subcommand", "unexpected argument"];
-    let is_wrong = errors.iter().any(|error| said.contains(error));
-    is_wrong.then(|| format!("trimtab {arguments}\n{said}"))
+    let is_invalid = errors.iter().any(|error| output.contains(error));
+    is_invalid.then(|| format!("trimtab {arguments}\n{output}"))
 }
 
 /// Runs a script in an empty directory, with `trimtab` on PATH. Then kills all processes that the
@@ -86,7 +86,7 @@ fn run_script(page: &str, script: &str) {
     // The pages have fixed ports, so the script gets a network of its own.
     let script = &format!("ip link set lo up\n{script}");
     let output = tempfile::NamedTempFile::new().unwrap();
-    let programs = Path::new(TRIMTAB).parent().unwrap().display();
+    let bin_dir = Path::new(TRIMTAB).parent().unwrap().display();
     let mut shell = user_command(
         "unshare",
         &["--map-root-user", "--net", "sh", "-euc", script],
@@ -94,7 +94,7 @@ fn run_script(page: &str, script: &str) {
     .env(
         "PATH",
         format!(
-            "{programs}:{programs}/examples:{}",
+            "{bin_dir}:{bin_dir}/examples:{}",
             std::env::var("PATH").unwrap()
         ),
     )

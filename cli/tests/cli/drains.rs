@@ -46,7 +46,7 @@ fn drain_ends_when_its_id_registers_in_another_group() {
 #[test]
 fn drained_process_says_so_also_after_a_restart() {
     let registry = start_registry();
-    let log = registry.beside("instance.log");
+    let log = registry.temp_path("instance.log");
     let register = ["register", "catalog", "v1", "127.0.0.1:9041", "--id", "a"];
     let first = start(&registry, &register, &log);
     first.line();
@@ -58,7 +58,7 @@ fn drained_process_says_so_also_after_a_restart() {
     assert_eq!(first.terminate(), Some(0));
 
     // `trimtab run` shows the log of the client crate. Its program can be any server.
-    let (address, data) = (unused_address(), registry.beside("program"));
+    let (address, data) = (unused_address(), registry.temp_path("program"));
     let run = format!(
         "run --service catalog --group v1 --id a --address {address} -- \
          {TRIMTAB} serve --listen {address} --data-dir {data} --until-stdin-closes"

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
-use trimtab_tests::process::{Done, Process};
+use trimtab_tests::process::{CommandOutput, Process};
 use trimtab_tests::registry::Registry;
 
 use crate::process::start_registry;
@@ -26,7 +26,7 @@ impl Catalog {
     }
 
     #[track_caller]
-    fn expect(&self, code: i32, line: &str) -> Done {
+    fn expect(&self, code: i32, line: &str) -> CommandOutput {
         let done = self.registry.run(&Vec::from_iter(line.split(' ')));
         assert_eq!(
             done.code,
@@ -40,7 +40,7 @@ impl Catalog {
 
     /// Runs a command line with JSON output, and asserts its exit code and error reason.
     #[track_caller]
-    fn expect_error(&self, code: i32, reason: &str, line: &str) -> Done {
+    fn expect_error(&self, code: i32, reason: &str, line: &str) -> CommandOutput {
         let done = self.expect(code, &format!("{line} --output=json"));
         done.assert_error(code, reason);
         done
@@ -80,13 +80,13 @@ fn rollback_gives_a_newer_release_no_more_calls_without_force() {
     let catalog = Catalog::start();
     catalog.ship("v2");
     catalog.expect(0, "canary catalog v3 --share 10%");
-    let refused = catalog
+    let rejected = catalog
         .expect_error(1, "rejected", "rollback catalog v2")
         .stderr;
     assert!(
-        refused.contains("`trimtab rollback catalog v3`")
-            && refused.contains("`trimtab switch catalog v1`"),
-        "{refused}"
+        rejected.contains("`trimtab rollback catalog v3`")
+            && rejected.contains("`trimtab switch catalog v1`"),
+        "{rejected}"
     );
     assert_eq!(catalog.weights(), json!({"v2": 9_000, "v3": 1_000}));
     catalog.expect(0, "rollback catalog v2 --force");
@@ -119,10 +119,10 @@ fn refused_rollback_does_not_offer_the_canary() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "canary catalog v2 --share 25%");
     catalog.instances.remove(0).terminate();
-    let refused = catalog
+    let rejected = catalog
         .expect_error(3, "not_ready", "rollback catalog v2")
         .stderr;
-    assert!(!refused.contains("v2"), "{refused}");
+    assert!(!rejected.contains("v2"), "{rejected}");
 }
 
 #[test]
@@ -193,8 +193,8 @@ fn late_command_for_a_replaced_release_changes_nothing() {
     catalog.expect(0, "rollout start catalog v3 --replace");
     // After a replacement, the leader makes the first step.
     let before = json!({"v1": 9_900, "v3": 100});
-    let has_begun = |status: &Value| status["route"]["weights"] == before;
-    catalog.registry.until(&["status", "catalog"], has_begun);
+    let has_started = |status: &Value| status["route"]["weights"] == before;
+    catalog.registry.until(&["status", "catalog"], has_started);
     for verb in [
         "promote --all",
         "promote",
@@ -203,10 +203,10 @@ fn late_command_for_a_replaced_release_changes_nothing() {
         "abort",
         "wait",
     ] {
-        let refused = catalog
+        let rejected = catalog
             .expect_error(1, "rejected", &format!("rollout {verb} catalog v2"))
             .stderr;
-        assert!(refused.contains("is v3, not v2"), "{refused}");
+        assert!(rejected.contains("is v3, not v2"), "{rejected}");
     }
     assert_eq!(catalog.weights(), before);
     catalog.expect(0, "rollout promote catalog v3 --all");

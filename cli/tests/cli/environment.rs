@@ -49,9 +49,9 @@ impl Replica {
         let mut stream = TcpStream::connect(&self.metrics).unwrap();
         let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
         stream.write_all(request).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (_, rest) = answer.split_once("trimtab_dropped_lines_total{output=\"log\"} ")?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (_, rest) = response.split_once("trimtab_dropped_lines_total{output=\"log\"} ")?;
         rest.lines().next()?.parse().ok()
     }
 }

@@ -73,13 +73,13 @@ fn a_registry_without_a_quorum_is_unavailable() {
     registry.kill(3);
     let done = registry.run_at(&[1], &["switch", "catalog", "v42", "--timeout", "5s"]);
     assert_eq!(done.code, Some(3), "{}", done.stderr);
-    let told: Vec<&str> = done
+    let reported: Vec<&str> = done
         .stderr
         .lines()
         .filter(|line| line.starts_with("error:"))
         .collect();
     let cause = "error: nothing was changed: no quorum: replicas 2, 3 do not answer";
-    assert_eq!(told, [cause], "{}", done.stderr);
+    assert_eq!(reported, [cause], "{}", done.stderr);
     let status = registry
         .run_at(&[1], &["status", "--output", "json"])
         .json();
@@ -93,8 +93,8 @@ fn a_registry_without_a_quorum_is_unavailable() {
 /// The endpoint accepts connections and never answers.
 #[test]
 fn every_command_gives_up_after_its_timeout() {
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoint = silent.local_addr().unwrap().to_string();
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = unresponsive.local_addr().unwrap().to_string();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("registry.snap");
     let commands: [&[&str]; 21] = [
@@ -132,11 +132,11 @@ fn every_command_gives_up_after_its_timeout() {
     for (command, mut process, log) in held {
         // The first request of these commands is the change itself. So the registry may have made
         // the change.
-        let may_be_made = match command {
+        let may_be_applied = match command {
             ["cluster", what, ..] => matches!(*what, "add" | "transfer"),
             _ => command[0] == "register",
         };
-        let reason = if may_be_made {
+        let reason = if may_be_applied {
             "outcome_unknown"
         } else {
             "unavailable"
@@ -169,15 +169,15 @@ fn forward(
 
 /// Starts a proxy in front of `registry`, and returns its address. After the first request that
 /// contains `id`, the proxy drops all responses.
-fn lose_answers_from(id: &'static str, registry: &str) -> String {
+fn drop_responses_from(id: &'static str, registry: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let registry = registry.to_owned();
-    let is_cut = Arc::new(AtomicBool::new(false));
+    let is_partitioned = Arc::new(AtomicBool::new(false));
     thread::spawn(move || {
         for caller in listener.incoming().map_while(Result::ok) {
             let replica = TcpStream::connect(&registry).unwrap();
-            let (asked, answered) = (Arc::clone(&is_cut), Arc::clone(&is_cut));
+            let (requested, responded) = (Arc::clone(&is_partitioned), Arc::clone(&is_partitioned));
             let has_id = move |bytes: &[u8]| {
                 bytes
                     .windows(id.len())
@@ -185,10 +185,10 @@ fn lose_answers_from(id: &'static str, registry: &str) -> String {
             };
             let there = (caller.try_clone().unwrap(), replica.try_clone().unwrap());
             forward(there.0, there.1, move |bytes| {
-                asked.fetch_or(has_id(bytes), Ordering::SeqCst);
+                requested.fetch_or(has_id(bytes), Ordering::SeqCst);
                 true
             });
-            forward(replica, caller, move |_| !answered.load(Ordering::SeqCst));
+            forward(replica, caller, move |_| !responded.load(Ordering::SeqCst));
         }
     });
     address
@@ -201,7 +201,7 @@ fn change_without_a_response_has_an_unknown_outcome() {
         registry.register("catalog", "v41", "a1", "127.0.0.1:9001"),
         registry.register("catalog", "v42", "b1", "127.0.0.1:9002"),
     ];
-    let endpoint = lose_answers_from("deploy-42", &registry.endpoints());
+    let endpoint = drop_responses_from("deploy-42", &registry.endpoints());
     let change = ["switch", "catalog", "v42", "--request-id", "deploy-42"];
     let lost = [
         "--timeout",

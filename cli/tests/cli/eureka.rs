@@ -194,7 +194,7 @@ fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instan
     let harness = Harness::replicas(1).tls().ports(&["eureka"]);
     let registry = harness.flags(&flags).spawn(TRIMTAB);
     let address = registry.port(1, "eureka").to_owned();
-    let tls = |role: &str| format!("--tls={}", registry.certificates().of(role).display());
+    let tls = |role: &str| format!("--tls={}", registry.certificates().dir_for(role).display());
     let endpoints = format!("--endpoints={}", registry.endpoints());
     let _instances =
         [("catalog", "127.0.0.1:1001"), ("bank", "127.0.0.1:1009")].map(|(service, at)| {
@@ -252,11 +252,11 @@ fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
     // If each waited for the time limit of the bridge, the test would not end in time.
     (1_001..=1_100).for_each(|port| register(&address, &instance("catalog", "v1", port)));
     assert_eq!(Caller::default().poll(&address).unwrap().len(), 100);
-    let shown = wait_until("the alarm", || {
+    let printed = wait_until("the alarm", || {
         let done = registry.run(&["cluster", "status", "--output=json"]);
-        Some(done.stdout).filter(|shown| shown.contains("eureka_bridge_failing"))
+        Some(done.stdout).filter(|printed| printed.contains("eureka_bridge_failing"))
     });
-    assert!(!shown.contains("secret"), "{shown}");
+    assert!(!printed.contains("secret"), "{printed}");
 }
 
 #[test]

@@ -15,11 +15,11 @@ use crate::hung_replica::{send, switch};
 use crate::process::{TRIMTAB, start, start_registry};
 
 /// Instance addresses for tests without callers.
-pub(crate) const NOWHERE: [&str; 2] = ["127.0.0.1:9001", "127.0.0.1:9002"];
+pub(crate) const UNREACHABLE: [&str; 2] = ["127.0.0.1:9001", "127.0.0.1:9002"];
 
 /// Registers one instance of v41 and one of v42 in `catalog`, through the replicas `ids`.
 pub(crate) fn register(registry: &Registry, ids: &[u64], addresses: [&str; 2]) -> Vec<Process> {
-    let endpoints = registry.endpoints_of(ids);
+    let endpoints = registry.endpoints_for(ids);
     let instances = [("v41", addresses[0]), ("v42", addresses[1])];
     let held = instances.map(|(group, address)| {
         let register = ["register", "catalog", group, address];
@@ -40,7 +40,7 @@ fn change_is_confirmed_by_all_callers_after_a_follower_crashed() {
     let _registered = register(&registry, &others, addresses.each_ref().map(String::as_str));
     // Some callers watch through the replica that crashes.
     let runtime = Runtime::new().unwrap();
-    let endpoints = registry.endpoints_of(&[1, 2, 3]);
+    let endpoints = registry.endpoints_for(&[1, 2, 3]);
     let callers = [(); 8].map(|()| {
         runtime.block_on(async {
             let client = Client::new(&endpoints).unwrap();
@@ -61,7 +61,7 @@ fn changes_succeed_right_after_the_leader_froze() {
     let registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
-    let _instances = register(&registry, &[1, 2, 3], NOWHERE);
+    let _instances = register(&registry, &[1, 2, 3], UNREACHABLE);
     // The position of the frozen leader in `--endpoints`: second, then first.
     for (position, group) in [(1, "v42"), (0, "v41")] {
         let frozen = registry.leader();
@@ -72,10 +72,14 @@ fn changes_succeed_right_after_the_leader_froze() {
         // `--force`, because an instance that used the previously frozen replica may be SUSPECT for
         // a short time.
         let done = registry.run_at(&ids, &["switch", "catalog", group, "--no-wait", "--force"]);
-        let took = started.elapsed();
+        let elapsed = started.elapsed();
         registry.thaw(frozen);
         assert_eq!(done.code, Some(0), "{}", done.stderr);
-        assert!(took < Duration::from_secs(10), "{took:?}: {}", done.stderr);
+        assert!(
+            elapsed < Duration::from_secs(10),
+            "{elapsed:?}: {}",
+            done.stderr
+        );
     }
 }
 
@@ -84,20 +88,20 @@ fn follower_hands_a_change_to_the_next_leader_when_the_old_one_froze() {
     let registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
-    let _instances = register(&registry, &[1, 2, 3], NOWHERE);
+    let _instances = register(&registry, &[1, 2, 3], UNREACHABLE);
     let frozen = registry.leader();
-    let follower = registry.endpoints_of(&registry.others(&[frozen])[..1]);
+    let follower = registry.endpoints_for(&registry.others(&[frozen])[..1]);
     let options = ChangeOptions {
         request_id: "deploy-42".into(),
         ..ChangeOptions::default()
     };
     let runtime = Runtime::new().unwrap();
     registry.freeze(frozen);
-    let asked = send(&runtime, &follower, |mut client| async move {
+    let requested = send(&runtime, &follower, |mut client| async move {
         client.shift(switch("v42", options)).await
     });
-    let made = runtime.block_on(asked).unwrap().unwrap();
-    assert_eq!(made.changes.len(), 1);
+    let applied = runtime.block_on(requested).unwrap().unwrap();
+    assert_eq!(applied.changes.len(), 1);
 }
 
 /// By default, a change tries for 30 seconds.
@@ -106,11 +110,11 @@ fn change_waits_for_a_quorum_that_is_away_for_a_moment() {
     let mut registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
-    let _instances = register(&registry, &[1, 2, 3], NOWHERE);
+    let _instances = register(&registry, &[1, 2, 3], UNREACHABLE);
     for id in [1, 2] {
         registry.freeze(id);
     }
-    let endpoints = registry.endpoints_of(&[1, 2, 3]);
+    let endpoints = registry.endpoints_for(&[1, 2, 3]);
     let switch = ["switch", "catalog", "v42", "--endpoints", &endpoints];
     let mut change = start(&switch);
     std::thread::sleep(Duration::from_secs(7));

@@ -103,8 +103,8 @@ async fn leader_among(registry: &Registry, ids: &[u64]) -> u64 {
                 cluster_id: own.cluster_id,
                 ..HeartbeatRequest::default()
             };
-            let answer = peer.heartbeat(request).await.unwrap().into_inner();
-            if answer.leader_if_current == Some(*id) {
+            let response = peer.heartbeat(request).await.unwrap().into_inner();
+            if response.leader_if_current == Some(*id) {
                 return *id;
             }
         }
@@ -179,8 +179,8 @@ async fn keepalive_through_follower_reaches_next_leader_while_the_old_one_stands
     let mut client = RegistrationClient::new(channel(&registry, others[0]));
     requests.send(keepalive.clone()).await.unwrap();
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut answers = client.keepalive(receiver).await.unwrap().into_inner();
-    answers.next().await.unwrap().unwrap();
+    let mut responses = client.keepalive(receiver).await.unwrap().into_inner();
+    responses.next().await.unwrap().unwrap();
 
     registry.freeze(leader);
     requests.send(keepalive).await.unwrap();
@@ -188,13 +188,13 @@ async fn keepalive_through_follower_reaches_next_leader_while_the_old_one_stands
         leader_among(&registry, &others).await;
         Instant::now()
     };
-    let answered = async {
-        let answer = answers.next().await.unwrap().unwrap();
-        assert_eq!(answer.lost, []);
+    let responded = async {
+        let response = responses.next().await.unwrap().unwrap();
+        assert_eq!(response.lost, []);
         Instant::now()
     };
-    let (led, answered) = tokio::join!(led, answered);
-    let late = answered.saturating_duration_since(led);
+    let (led, responded) = tokio::join!(led, responded);
+    let late = responded.saturating_duration_since(led);
     assert!(
         late < Duration::from_millis(500),
         "{late:?} after the election"
@@ -215,13 +215,13 @@ async fn leader_that_wakes_up_does_not_show_old_view_as_fresh() {
         let mut callers: Vec<_> = (0..16)
             .map(|_| DiscoveryClient::new(channel(&registry, leader)))
             .collect();
-        let ask = |linearizable| ResolveRequest {
+        let call = |linearizable| ResolveRequest {
             service: "catalog".into(),
             linearizable,
             known_revision: 0,
         };
         for caller in &mut callers {
-            caller.resolve(ask(false)).await.unwrap();
+            caller.resolve(call(false)).await.unwrap();
         }
         registry.freeze(leader);
         let next = leader_among(&registry, &others).await;
@@ -230,24 +230,24 @@ async fn leader_that_wakes_up_does_not_show_old_view_as_fresh() {
         let revision = switched.json()["revision"].as_u64().unwrap();
 
         // The requests wait in the sockets of the old leader until it runs again.
-        let asked = callers.into_iter().enumerate().map(|(number, mut caller)| {
-            let request = ask(number % 4 == 0);
+        let requested = callers.into_iter().enumerate().map(|(number, mut caller)| {
+            let request = call(number % 4 == 0);
             tokio::spawn(async move { caller.resolve(request).await })
         });
-        let asked: Vec<_> = asked.collect();
+        let requested: Vec<_> = requested.collect();
         sleep(Duration::from_millis(100)).await;
         registry.thaw(leader);
-        for (number, asked) in asked.into_iter().enumerate() {
-            let Ok(answer) = asked.await.unwrap() else {
+        for (number, requested) in requested.into_iter().enumerate() {
+            let Ok(response) = requested.await.unwrap() else {
                 // The old leader may return an error, because it cannot know the newest revision.
                 continue;
             };
-            let answer = answer.into_inner();
-            let Some(resolve_response::Result::View(view)) = answer.result else {
-                panic!("{answer:?}");
+            let response = response.into_inner();
+            let Some(resolve_response::Result::View(view)) = response.result else {
+                panic!("{response:?}");
             };
             let is_new = view.revision >= revision;
-            let is_marked = answer.possibly_stale && number % 4 != 0;
+            let is_marked = response.possibly_stale && number % 4 != 0;
             assert!(
                 is_new || is_marked,
                 "request {number}: revision {} is older than {revision}",

@@ -164,7 +164,7 @@ fn each_command_has_a_man_page_with_its_flags_and_examples() {
     assert!(start.contains("TRIMTAB_ENDPOINTS"), "{start}");
 
     let file = directory.join("trimtab.1");
-    let refused = run(&["man", file.to_str().unwrap()]);
-    assert_eq!(refused.code, Some(1));
-    assert!(refused.stderr.contains("trimtab.1"), "{}", refused.stderr);
+    let rejected = run(&["man", file.to_str().unwrap()]);
+    assert_eq!(rejected.code, Some(1));
+    assert!(rejected.stderr.contains("trimtab.1"), "{}", rejected.stderr);
 }

@@ -18,7 +18,7 @@ use crate::process::{TRIMTAB, run, start_registry};
 
 /// The timeout of `switch --wait`. An earlier version disconnected a hung caller after 12 seconds.
 /// Then the command succeeded although the caller still used the old route.
-const HANGS_FOR: &str = "16s";
+const HANG_DURATION: &str = "16s";
 
 fn releases(registry: &Registry) -> (Vec<Instance>, Vec<Process>) {
     let instances: Vec<Instance> = ["v41", "v42"]
@@ -74,7 +74,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     let registry = Harness::replicas(1).ports(&["xds"]).spawn(TRIMTAB);
     let _releases = releases(&registry);
     let hung = caller(&registry, "web-1");
-    let _well = caller(&registry, "web-2");
+    let _healthy = caller(&registry, "web-2");
     let hung_xds = hung_xds_client(registry.port(1, "xds"), "edge-9");
     // The xDS client never confirms. A caller is counted before its first ack, so wait for that.
     registry.until(&["status", "catalog"], |status| {
@@ -82,20 +82,30 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     });
 
     hung.signal(Signal::STOP);
-    let switch = ["switch", "catalog", "v42", "--wait", "--timeout", HANGS_FOR];
+    let switch = [
+        "switch",
+        "catalog",
+        "v42",
+        "--wait",
+        "--timeout",
+        HANG_DURATION,
+    ];
     let switched = registry.run(&switch);
-    let told = &switched.stderr;
-    assert_eq!(switched.code, Some(4), "{told}");
-    assert!(told.contains("1 of 3 callers"), "{told}");
-    assert!(told.contains("web-1") && told.contains("edge-9"), "{told}");
+    let reported = &switched.stderr;
+    assert_eq!(switched.code, Some(4), "{reported}");
+    assert!(reported.contains("1 of 3 callers"), "{reported}");
+    assert!(
+        reported.contains("web-1") && reported.contains("edge-9"),
+        "{reported}"
+    );
     let status = registry.run(&["status", "catalog"]).stdout;
     assert!(
         status.contains("web-1") && status.contains("edge-9"),
         "{status}"
     );
     let teardown = ["teardown", "catalog", "v41", "--idle-for", "0s"];
-    let refused = registry.run(&[&teardown[..], &["--output=json"]].concat());
-    refused.assert_error(3, "not_ready");
+    let rejected = registry.run(&[&teardown[..], &["--output=json"]].concat());
+    rejected.assert_error(3, "not_ready");
 
     // This kills the caller and drops the xDS client. Both connections close.
     drop((hung, hung_xds));
@@ -125,10 +135,22 @@ fn replaced_change_is_reported_while_a_caller_hangs() {
     let replaced = Instant::now();
     let back = registry.run(&["switch", "catalog", "v41", "--no-wait"]);
     assert_eq!(back.code, Some(0), "{}", back.stderr);
-    let told = waits.join().unwrap();
-    let took = replaced.elapsed();
-    assert!(took < Duration::from_secs(10), "{took:?}: {}", told.stderr);
-    assert_eq!(told.code, Some(1), "{}", told.stderr);
-    assert!(told.stderr.contains("is replaced by"), "{}", told.stderr);
-    assert!(!told.stderr.contains("in effect"), "{}", told.stderr);
+    let reported = waits.join().unwrap();
+    let elapsed = replaced.elapsed();
+    assert!(
+        elapsed < Duration::from_secs(10),
+        "{elapsed:?}: {}",
+        reported.stderr
+    );
+    assert_eq!(reported.code, Some(1), "{}", reported.stderr);
+    assert!(
+        reported.stderr.contains("is replaced by"),
+        "{}",
+        reported.stderr
+    );
+    assert!(
+        !reported.stderr.contains("in effect"),
+        "{}",
+        reported.stderr
+    );
 }

@@ -16,7 +16,7 @@ use trimtab_proto::v1::{
 };
 
 use trimtab_tests::harness::Harness;
-use trimtab_tests::process::Done;
+use trimtab_tests::process::CommandOutput;
 
 use crate::process::{TRIMTAB, start};
 
@@ -24,7 +24,7 @@ use crate::process::{TRIMTAB, start};
 pub(crate) fn send<T, F>(
     runtime: &Runtime,
     address: &str,
-    ask: impl FnOnce(RoutingClient<Channel>) -> F + Send + 'static,
+    call: impl FnOnce(RoutingClient<Channel>) -> F + Send + 'static,
 ) -> JoinHandle<Result<T, Status>>
 where
     T: Send + 'static,
@@ -33,7 +33,7 @@ where
     let url = format!("http://{address}");
     runtime.spawn(async move {
         let client = RoutingClient::connect(url).await.expect("a connection");
-        ask(client).await.map(Response::into_inner)
+        call(client).await.map(Response::into_inner)
     })
 }
 
@@ -77,12 +77,12 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
     let others = registry.others(&[hung]);
     // The hung follower is the first endpoint, so commands try it first.
     let all = [&[hung], &others[..]].concat();
-    let ask = |arguments: &[&str], ids: &[u64]| -> Done {
+    let call = |arguments: &[&str], ids: &[u64]| -> CommandOutput {
         let done = registry.run_at(ids, arguments);
         assert_eq!(done.code, Some(0), "{arguments:?}: {}", done.stderr);
         done
     };
-    ask(&["switch", "catalog", "v42"], &others);
+    call(&["switch", "catalog", "v42"], &others);
 
     let runtime = Runtime::new().unwrap();
     let started = send(
@@ -97,14 +97,14 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
         ..ChangeOptions::default()
     };
     registry.freeze(hung);
-    let hangs = |asked: ShiftRequest| {
+    let hangs = |requested: ShiftRequest| {
         send(&runtime, &registry.address(hung), |mut client| async move {
-            client.shift(asked).await
+            client.shift(requested).await
         })
     };
     // The first attempts of three commands. Two of the commands then succeed at other replicas,
     // with the same request id. The command `given-up` makes no second attempt.
-    let answered = hangs(switch("v42", options("deploy-42")));
+    let responded = hangs(switch("v42", options("deploy-42")));
     let given_up = hangs(switch("v42", options("given-up")));
     let drained = drain("a1", options("drain-a1"));
     let drained = send(&runtime, &registry.address(hung), |mut client| async move {
@@ -112,7 +112,7 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
     });
 
     let again = ["switch", "catalog", "v42", "--request-id", "deploy-42"];
-    let again = ask(&again, &all);
+    let again = call(&again, &all);
     assert!(
         again.stderr.contains("like this already"),
         "{}",
@@ -126,23 +126,23 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
         "--request-id",
         "drain-a1",
     ];
-    ask(&again, &others);
-    ask(&["instance", "undrain", "catalog", "a1"], &others);
-    ask(&["switch", "catalog", "v41"], &others);
+    call(&again, &others);
+    call(&["instance", "undrain", "catalog", "a1"], &others);
+    call(&["switch", "catalog", "v41"], &others);
 
     registry.thaw(hung);
-    let answered = runtime.block_on(answered).unwrap().unwrap();
-    assert_eq!(answered.changes, []);
+    let responded = runtime.block_on(responded).unwrap().unwrap();
+    assert_eq!(responded.changes, []);
     assert!(
-        answered.warnings[0].contains("switch to v41"),
-        "{answered:?}"
+        responded.warnings[0].contains("switch to v41"),
+        "{responded:?}"
     );
     runtime.block_on(drained).unwrap().unwrap();
-    let refused = runtime.block_on(given_up).unwrap().unwrap_err();
-    assert_eq!(refused.code(), Code::Aborted, "{refused}");
+    let rejected = runtime.block_on(given_up).unwrap().unwrap_err();
+    assert_eq!(rejected.code(), Code::Aborted, "{rejected}");
 
     let view = ["resolve", "catalog", "--linearizable", "--output", "json"];
-    let view = ask(&view, &others).json();
+    let view = call(&view, &others).json();
     assert_eq!(view["route"]["weights"], json!({"v41": 10_000}));
     let instances = view["instances"].as_array().unwrap();
     let is_ready = |instance: &Value| instance["status"] == "ready";

@@ -23,7 +23,7 @@ fn link(into: &Registry, region: &str, from: &Registry) -> Process {
 }
 
 /// Waits until the imported instances are exactly these.
-fn until_imported(registry: &Registry, ids: &[&str]) {
+fn wait_until_imported(registry: &Registry, ids: &[&str]) {
     registry.until(&["resolve", "cart"], |view| {
         let all = view["instances"]
             .as_array()
@@ -46,12 +46,12 @@ fn has_alarm(status: &Value, kind: &str) -> bool {
 #[test]
 fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
     let (east, west) = (start_registry(), start_registry());
-    let _there = ["v1", "v2"].map(|group| server(&west, group));
+    let _remote = ["v1", "v2"].map(|group| server(&west, group));
     let [old, new] = ["v1", "v2"].map(|group| server(&east, group));
     east.json(&["switch", "cart", "v2"]);
     west.json(&["canary", "cart", "v2", "--share", "50%"]);
     let _copies = [link(&east, "west", &west), link(&east, "west", &west)];
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     for line in [
         "switch cart link.west --force",
         "canary cart link.west --share 5%",
@@ -60,12 +60,12 @@ fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
         "teardown cart link.west --force",
         "register cart link.east 127.0.0.1:9",
     ] {
-        let refused = east.run(&Vec::from_iter(line.split(' ')));
-        assert_eq!(refused.code, Some(1), "{line}: {}", refused.stderr);
+        let rejected = east.run(&Vec::from_iter(line.split(' ')));
+        assert_eq!(rejected.code, Some(1), "{line}: {}", rejected.stderr);
         assert!(
-            refused.stderr.contains("another region"),
+            rejected.stderr.contains("another region"),
             "{line}: {}",
-            refused.stderr
+            rejected.stderr
         );
     }
 
@@ -75,7 +75,7 @@ fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
     });
     // The other region ships while it has these calls.
     west.json(&["switch", "cart", "v2", "--wait"]);
-    until_imported(&east, &["link.west.v2-0"]);
+    wait_until_imported(&east, &["link.west.v2-0"]);
     east.json(&["policy", "cart", "--fallback", "none"]);
     east.until(&["status", "cart"], |status| {
         has_alarm(status, "service_down")
@@ -96,15 +96,15 @@ fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
     let (east, west) = (start_registry(), start_registry());
     let _servers = [&east, &west].map(|registry| ["v1", "v2"].map(|group| server(registry, group)));
     let links = [link(&east, "west", &west), link(&west, "east", &east)];
-    until_imported(&east, &["link.west.v1-0"]);
-    until_imported(&west, &["link.east.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&west, &["link.east.v1-0"]);
     let jobs =
         [&east, &west].map(|registry| registry.start_command(&["switch", "cart", "v2", "--wait"]));
     for mut job in jobs {
         assert!(job.wait().success());
     }
-    until_imported(&east, &["link.west.v2-0"]);
-    until_imported(&west, &["link.east.v2-0"]);
+    wait_until_imported(&east, &["link.west.v2-0"]);
+    wait_until_imported(&west, &["link.east.v2-0"]);
 
     // A frozen link looks like a network that drops all packets.
     links.iter().for_each(|link| link.signal(Signal::STOP));
@@ -117,9 +117,9 @@ fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
     east.until(&["status", "cart"], |status| {
         has_alarm(status, "failover_unavailable")
     });
-    until_imported(&east, &["link.west.v2-0"]);
+    wait_until_imported(&east, &["link.west.v2-0"]);
     links.iter().for_each(|link| link.signal(Signal::CONT));
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     east.until(&["status", "cart"], |status| {
         !has_alarm(status, "failover_unavailable")
     });
@@ -128,7 +128,7 @@ fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
 #[test]
 fn link_creates_no_service_and_needs_an_operator() {
     let (east, west) = (start_registry(), start_registry());
-    let _there = server(&west, "v1");
+    let _remote = server(&west, "v1");
     let _link = link(&east, "west", &west);
     east.until(&["source", "list"], |list| {
         list["sources"][0]["active"]
@@ -137,28 +137,28 @@ fn link_creates_no_service_and_needs_an_operator() {
     });
     east.run(&["resolve", "cart", "--output=json"])
         .assert_error(1, "not_found");
-    let _here = server(&east, "v7");
-    until_imported(&east, &["link.west.v1-0"]);
+    let _local = server(&east, "v7");
+    wait_until_imported(&east, &["link.west.v1-0"]);
     east.json(&["source", "deny", "cart", "link.west"]);
-    until_imported(&east, &[]);
+    wait_until_imported(&east, &[]);
 }
 
 #[test]
 fn link_imports_the_next_release_if_the_oldest_one_is_down() {
     let (east, west) = (start_registry(), start_registry());
     let [old, _new] = ["v1", "v2"].map(|group| server(&west, group));
-    let _here = server(&east, "v7");
+    let _local = server(&east, "v7");
     west.json(&["canary", "cart", "v2", "--share", "90%", "--force"]);
     let _link = link(&east, "west", &west);
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     assert_eq!(old.terminate(), Some(0));
-    until_imported(&east, &["link.west.v2-0"]);
+    wait_until_imported(&east, &["link.west.v2-0"]);
 }
 
 #[test]
 fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
     let (east, west) = (start_registry(), start_registry());
-    let _here = server(&east, "v7");
+    let _local = server(&east, "v7");
     let _link = east.start_command(&["link", "west", "--from", &west.endpoints()]);
     east.until(&["source", "list"], |list| {
         list["sources"][0]["name"] == "link.west"
@@ -175,8 +175,8 @@ fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
         "{checked}"
     );
 
-    let _there = server(&west, "v1");
-    until_imported(&east, &["link.west.v1-0"]);
+    let _remote = server(&west, "v1");
+    wait_until_imported(&east, &["link.west.v1-0"]);
     assert!(!has_alarm(
         &east.json(&["status", "cart"]),
         "failover_unavailable"
@@ -186,49 +186,49 @@ fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
 #[test]
 fn link_refuses_its_own_registry() {
     let east = start_registry();
-    let refused = east.run(&["link", "west", "--from", &east.endpoints()]);
-    assert_eq!(refused.code, Some(2), "{}", refused.stderr);
+    let rejected = east.run(&["link", "west", "--from", &east.endpoints()]);
+    assert_eq!(rejected.code, Some(2), "{}", rejected.stderr);
     assert!(
-        refused.stderr.contains("registry of this region"),
+        rejected.stderr.contains("registry of this region"),
         "{}",
-        refused.stderr
+        rejected.stderr
     );
 }
 
 #[test]
 fn instance_with_a_local_address_is_left_out() {
     let (east, west) = (start_registry(), start_registry());
-    let _here = east.register("cart", "v1", "a", "127.0.0.1:9");
-    let _there = [
+    let _local = east.register("cart", "v1", "a", "127.0.0.1:9");
+    let _remote = [
         ("a", "127.0.0.1:9"),
         ("b", "127.0.0.2:9"),
         ("c", "127.0.0.3:9"),
     ]
     .map(|(id, address)| west.register("cart", "v1", id, address));
     let _link = link(&east, "west", &west);
-    until_imported(&east, &["link.west.b", "link.west.c"]);
+    wait_until_imported(&east, &["link.west.b", "link.west.c"]);
 
     let _later = east.register("pay", "v1", "c", "127.0.0.3:9");
-    until_imported(&east, &["link.west.b"]);
+    wait_until_imported(&east, &["link.west.b"]);
 }
 
 #[test]
 fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
     let (east, west) = (start_registry(), start_registry());
-    let _there = server(&west, "v1");
-    let [old, _bad, _repair] = ["v7", "v8", "v9"].map(|group| server(&east, group));
+    let _remote = server(&west, "v1");
+    let [old, _bad, _fix] = ["v7", "v8", "v9"].map(|group| server(&east, group));
     east.json(&["policy", "cart", "--fallback", "standby"]);
     east.json(&["canary", "cart", "v8", "--share", "1%"]);
     let _link = link(&east, "west", &west);
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     assert_eq!(old.terminate(), Some(0));
 
     let rolled_back = east.json(&["rollback", "cart", "v8"]).to_string();
     let warning = "the calls go to another region until an instance of v7 is ready";
     assert!(rolled_back.contains(warning), "{rolled_back}");
     assert!(has_alarm(&east.json(&["status", "cart"]), "failed_over"));
-    let refused = east.run(&["source", "deny", "cart", "link.west", "--output=json"]);
-    refused.assert_error(1, "rejected");
+    let rejected = east.run(&["source", "deny", "cart", "link.west", "--output=json"]);
+    rejected.assert_error(1, "rejected");
 
     east.json(&["rollout", "start", "cart", "v9", "--no-wait"]);
     let status = east.json(&["status", "cart"]);
@@ -251,10 +251,10 @@ fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
 #[test]
 fn teardown_does_not_wait_long_for_a_link_that_is_cut_off() {
     let (east, west) = (start_registry(), start_registry());
-    let _there = ["v1", "v2"].map(|group| server(&west, group));
-    let _here = server(&east, "v7");
+    let _remote = ["v1", "v2"].map(|group| server(&west, group));
+    let _local = server(&east, "v7");
     let frozen = link(&east, "west", &west);
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     frozen.signal(Signal::STOP);
 
     west.json(&["switch", "cart", "v2", "--no-wait"]);
@@ -267,10 +267,10 @@ fn teardown_does_not_wait_long_for_a_link_that_is_cut_off() {
 #[test]
 fn standby_copy_does_not_confirm_what_the_active_one_has_not_written() {
     let (east, west) = (start_registry(), start_registry());
-    let _there = ["v1", "v2"].map(|group| server(&west, group));
+    let _remote = ["v1", "v2"].map(|group| server(&west, group));
     let here = server(&east, "v7");
     let active = link(&east, "west", &west);
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     let _standby = link(&east, "west", &west);
     west.until(&["status", "cart"], |status| {
         status["callers_confirmed"] == 2
@@ -290,12 +290,12 @@ fn standby_copy_does_not_confirm_what_the_active_one_has_not_written() {
 #[test]
 fn caller_that_hangs_delays_the_confirmation_of_a_link_but_not_its_imports() {
     let (east, west) = (start_registry(), start_registry());
-    let _there = ["v1", "v2", "v3"].map(|group| server(&west, group));
+    let _remote = ["v1", "v2", "v3"].map(|group| server(&west, group));
     // The dark group is ready, but the policy sends the calls to the other region.
     let [live, _dark] = ["v7", "v8"].map(|group| server(&east, group));
     east.json(&["policy", "cart", "--fallback", "standby"]);
     let _link = link(&east, "west", &west);
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     assert_eq!(live.terminate(), Some(0));
     let runtime = Runtime::new().unwrap();
     let _without_acks = runtime.block_on(async {
@@ -308,9 +308,9 @@ fn caller_that_hangs_delays_the_confirmation_of_a_link_but_not_its_imports() {
     let first = west.json(&["switch", "cart", "v2"])["revision"]
         .as_u64()
         .unwrap();
-    until_imported(&east, &["link.west.v2-0"]);
+    wait_until_imported(&east, &["link.west.v2-0"]);
     let mut second = west.start_command(&["switch", "cart", "v3", "--wait", "--timeout=1m"]);
-    until_imported(&east, &["link.west.v3-0"]);
+    wait_until_imported(&east, &["link.west.v3-0"]);
     let status = west.json(&["status", "cart"]);
     let confirmed = status["third_party_callers"][0]["revision"]
         .as_u64()
@@ -330,17 +330,17 @@ fn certificate_of_a_link_can_import_and_can_change_no_route() {
     let _instances = [(&east, "127.0.0.1:9"), (&west, "127.0.0.2:9")]
         .map(|(registry, address)| registry.register("cart", "v1", "v1-0", address));
     east.json(&["source", "allow", "cart", "link.west"]);
-    east.tls = Some(east.certificates().of(ROLE));
+    east.tls = Some(east.certificates().dir_for(ROLE));
     let from = west.endpoints();
     let _link = east.start_command(&["link", "west", "--from", &from]);
-    until_imported(&east, &["link.west.v1-0"]);
+    wait_until_imported(&east, &["link.west.v1-0"]);
     for (registry, line) in [
         (&east, format!("link north --from {from}")),
         (&east, "policy cart --fallback none".to_owned()),
         (&west, "policy cart --fallback none".to_owned()),
     ] {
         let line = format!("{line} --output=json");
-        let refused = registry.run_as(ROLE, &Vec::from_iter(line.split(' ')));
-        refused.assert_error(1, "permission_denied");
+        let rejected = registry.run_as(ROLE, &Vec::from_iter(line.split(' ')));
+        rejected.assert_error(1, "permission_denied");
     }
 }

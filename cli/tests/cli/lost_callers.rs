@@ -6,7 +6,7 @@ use trimtab_server::callers::callers_file;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
 
-use crate::failing_replica::{NOWHERE, register};
+use crate::failing_replica::{UNREACHABLE, register};
 use crate::hung_caller::hung_xds_client;
 use crate::process::TRIMTAB;
 
@@ -14,7 +14,7 @@ use crate::process::TRIMTAB;
 #[test]
 fn no_command_succeeds_while_an_xds_caller_may_be_on_a_hung_replica() {
     let mut registry = Harness::replicas(3).ports(&["xds"]).spawn(TRIMTAB);
-    let _instances = register(&registry, &[1, 2, 3], NOWHERE);
+    let _instances = register(&registry, &[1, 2, 3], UNREACHABLE);
     let leader = registry.leader();
     let hung = registry.others(&[leader])[0];
     let others = registry.others(&[hung]);
@@ -48,17 +48,17 @@ fn no_command_succeeds_while_an_xds_caller_may_be_on_a_hung_replica() {
         ("teardown catalog v41 --idle-for 0s", 3),
     ] {
         let done = run(&command.split(' ').collect::<Vec<_>>());
-        let said = done.stdout + &done.stderr;
-        assert_eq!(done.code, Some(code), "{command}: {said}");
-        assert!(said.contains(&advice), "{command}: {said}");
+        let output = done.stdout + &done.stderr;
+        assert_eq!(done.code, Some(code), "{command}: {output}");
+        assert!(output.contains(&advice), "{command}: {output}");
     }
 
     registry.kill(hung);
     wait_until("the end of the advice", || {
-        let said = registry
+        let output = registry
             .run_at(&others, &["status", "catalog", "--output", "json"])
             .stdout;
-        let has_stopped = said.contains(&format!("replica {hung} has stopped"));
-        (has_stopped && !said.contains(&advice)).then_some(())
+        let has_stopped = output.contains(&format!("replica {hung} has stopped"));
+        (has_stopped && !output.contains(&advice)).then_some(())
     });
 }

@@ -54,10 +54,6 @@ mod link;
 mod lost_callers;
 mod members;
 mod names;
-#[cfg(feature = "full")]
-mod one_endpoint;
-#[cfg(feature = "full")]
-mod one_truth;
 mod other_protocols;
 #[cfg(feature = "full")]
 mod overload;
@@ -68,8 +64,12 @@ mod rollout;
 mod rules;
 mod security;
 mod serve;
+#[cfg(feature = "full")]
+mod single_endpoint;
 mod snapshot;
 mod sources;
+#[cfg(feature = "full")]
+mod split_brain;
 mod statefulset;
 mod teardown;
 mod version_skew;

@@ -5,14 +5,14 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::process::{Done, Process};
+use trimtab_tests::process::{CommandOutput, Process};
 use trimtab_tests::registry::Registry;
 
 use crate::process::{run, start, start_registry};
 
 /// Starts a replica that waits until `cluster add` adds it.
 fn joining(registry: &Registry, id: &str, address: &str) -> Process {
-    let data = registry.beside(id);
+    let data = registry.temp_path(id);
     start(&[
         "serve",
         "--id",
@@ -26,7 +26,7 @@ fn joining(registry: &Registry, id: &str, address: &str) -> Process {
     ])
 }
 
-fn code(done: &Done) -> Option<i32> {
+fn code(done: &CommandOutput) -> Option<i32> {
     done.code
 }
 
@@ -66,14 +66,14 @@ fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
     let again = registry.run(&["cluster", "remove", "2"]);
     assert_eq!(again.stdout, "replica 2 is removed already; 1 vote\n");
     let history = registry.json(&["cluster", "history"]);
-    let whats = history
+    let descriptions = history
         .as_array()
         .unwrap()
         .iter()
         .map(|change| &change["description"]);
     let add = format!("add replica 2 at {address}");
     let expected = ["remove replica 2", "promote replica 2", &add];
-    assert_eq!(whats.collect::<Vec<_>>(), expected);
+    assert_eq!(descriptions.collect::<Vec<_>>(), expected);
     assert_eq!(
         (&history[0]["actor"], &history[0]["reason"]),
         (&json!("ann"), &json!("old machine"))
@@ -81,29 +81,29 @@ fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
 }
 
 /// A registry that one replica founded. Two voters were added later.
-struct Grown {
-    founder: Registry,
+struct ExpandedCluster {
+    initial_member: Registry,
     others: Vec<Process>,
     addresses: [String; 2],
     _instance: Process,
 }
 
-impl Grown {
+impl ExpandedCluster {
     fn start() -> Self {
-        let founder = start_registry();
-        let instance = founder.register("catalog", "v41", "a", "127.0.0.1:9001");
+        let initial_member = start_registry();
+        let instance = initial_member.register("catalog", "v41", "a", "127.0.0.1:9001");
         let addresses = [unused_address().to_string(), unused_address().to_string()];
         let mut others = Vec::new();
         for (id, address) in ["2", "3"].into_iter().zip(&addresses) {
-            others.push(joining(&founder, id, address));
-            founder.until(&["cluster", "add", address], |added| {
+            others.push(joining(&initial_member, id, address));
+            initial_member.until(&["cluster", "add", address], |added| {
                 added["address"] == **address
             });
             let promote = ["cluster", "promote", id];
-            founder.until(&promote, |members| members["learners"] == json!([]));
+            initial_member.until(&promote, |members| members["learners"] == json!([]));
         }
         Self {
-            founder,
+            initial_member,
             others,
             addresses,
             _instance: instance,
@@ -112,15 +112,15 @@ impl Grown {
 
     /// The founder loses its disk and starts again while the other members hang. So it founds a
     /// second registry.
-    fn found_second(&mut self) {
+    fn bootstrap_second_cluster(&mut self) {
         self.others
             .iter()
             .for_each(|other| other.signal(Signal::STOP));
-        self.founder.lose_data(1);
-        self.founder.launch(1).line();
+        self.initial_member.lose_data(1);
+        self.initial_member.launch(1).line();
     }
 
-    fn other_members_go_on(&self) {
+    fn assert_other_members_available(&self) {
         self.others
             .iter()
             .for_each(|other| other.signal(Signal::CONT));
@@ -132,58 +132,61 @@ impl Grown {
     }
 
     /// Repeats a command at replica 2 until it succeeds.
-    fn until_done(&self, arguments: &[&str]) {
+    fn retry_until_success(&self, arguments: &[&str]) {
         let arguments = [arguments, &["--endpoints", &self.addresses[0]]].concat();
         let is_done = || (run(&arguments).code == Some(0)).then_some(());
         wait_until(&arguments.join(" "), is_done);
     }
 
     /// Waits until the founder has written the file `rejoin`. It contains the members to rejoin.
-    fn until_noted(&self) {
-        let noted = self.founder.data_dir(1).join("rejoin");
+    fn wait_until_recorded(&self) {
+        let noted = self.initial_member.data_dir(1).join("rejoin");
         wait_until("the file `rejoin`", || noted.exists().then_some(()));
     }
 }
 
 #[test]
 fn replica_that_lost_its_disk_founds_no_second_registry() {
-    let mut grown = Grown::start();
-    let history = grown.history(&grown.addresses[0]);
+    let mut expanded = ExpandedCluster::start();
+    let history = expanded.history(&expanded.addresses[0]);
 
     // The replica runs the command that founded the registry again. Then it does the same after
     // `cluster remove`, when the other members no longer contact it.
-    grown.founder.lose_data(1);
-    grown.founder.launch(1);
-    grown.until_noted();
-    grown.until_done(&["cluster", "remove", "1"]);
-    grown.founder.kill(1);
-    grown.founder.launch(1);
-    grown.until_done(&["cluster", "add", &grown.founder.endpoints()]);
-    grown.founder.until_ready(&[1]);
-    assert_eq!(grown.history(&grown.founder.endpoints()), history);
+    expanded.initial_member.lose_data(1);
+    expanded.initial_member.launch(1);
+    expanded.wait_until_recorded();
+    expanded.retry_until_success(&["cluster", "remove", "1"]);
+    expanded.initial_member.kill(1);
+    expanded.initial_member.launch(1);
+    expanded.retry_until_success(&["cluster", "add", &expanded.initial_member.endpoints()]);
+    expanded.initial_member.wait_until_ready(&[1]);
+    assert_eq!(
+        expanded.history(&expanded.initial_member.endpoints()),
+        history
+    );
 }
 
 #[test]
 fn second_registry_is_given_up_when_members_of_the_first_return() {
-    let mut grown = Grown::start();
-    let history = grown.history(&grown.addresses[0]);
-    grown.found_second();
-    let founder = &grown.founder;
-    let _dark = founder.register("catalog", "v42", "b", "127.0.0.1:9002");
+    let mut expanded = ExpandedCluster::start();
+    let history = expanded.history(&expanded.addresses[0]);
+    expanded.bootstrap_second_cluster();
+    let initial_member = &expanded.initial_member;
+    let _dark = initial_member.register("catalog", "v42", "b", "127.0.0.1:9002");
     assert!(
-        grown
-            .history(&founder.endpoints())
+        expanded
+            .history(&initial_member.endpoints())
             .contains("\"v42\": 10000")
     );
 
-    grown.other_members_go_on();
-    grown.until_noted();
+    expanded.assert_other_members_available();
+    expanded.wait_until_recorded();
     // The process keeps running, and waits until the first registry adds it again.
-    grown.until_done(&["cluster", "readmit", "1"]);
-    founder.process(1).line();
-    assert_eq!(grown.history(&founder.endpoints()), history);
+    expanded.retry_until_success(&["cluster", "readmit", "1"]);
+    initial_member.process(1).line();
+    assert_eq!(expanded.history(&initial_member.endpoints()), history);
     // A subdirectory keeps the data of the second registry.
-    let mut data = std::fs::read_dir(founder.data_dir(1)).unwrap();
+    let mut data = std::fs::read_dir(initial_member.data_dir(1)).unwrap();
     let kept = data.find_map(|entry| std::fs::read_dir(entry.unwrap().path()).ok());
     let mut kept = kept.unwrap().map(|file| file.unwrap().path());
     assert!(kept.any(|file| file.extension().is_some_and(|extension| extension == "wal")));
@@ -191,15 +194,15 @@ fn second_registry_is_given_up_when_members_of_the_first_return() {
 
 #[test]
 fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
-    let mut grown = Grown::start();
-    grown.found_second();
-    let founder = &grown.founder;
-    let _first = founder.register("catalog", "v42", "b", "127.0.0.1:9002");
-    let _next = founder.register("catalog", "v43", "c", "127.0.0.1:9003");
-    let switched = founder.run(&["switch", "catalog", "v43"]);
+    let mut expanded = ExpandedCluster::start();
+    expanded.bootstrap_second_cluster();
+    let initial_member = &expanded.initial_member;
+    let _first = initial_member.register("catalog", "v42", "b", "127.0.0.1:9002");
+    let _next = initial_member.register("catalog", "v43", "c", "127.0.0.1:9003");
+    let switched = initial_member.run(&["switch", "catalog", "v43"]);
     assert_eq!(code(&switched), Some(0), "{}", switched.stderr);
 
-    grown.other_members_go_on();
+    expanded.assert_other_members_available();
     let command = "`trimtab cluster remove 1 --endpoints ";
     let has_alarm = |status: &Value| status["alarms"].to_string().contains(command);
     for status in [
@@ -207,13 +210,13 @@ fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
         &["status"],
         &["status", "catalog"],
     ] {
-        founder.until(status, has_alarm);
+        initial_member.until(status, has_alarm);
     }
     // This is the command in the alarm.
-    grown.until_done(&["cluster", "remove", "1"]);
+    expanded.retry_until_success(&["cluster", "remove", "1"]);
     assert!(
-        grown
-            .history(&founder.endpoints())
+        expanded
+            .history(&initial_member.endpoints())
             .contains("\"v43\": 10000")
     );
 }
@@ -222,16 +225,16 @@ fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
 fn impossible_membership_change_is_refused_with_its_reason() {
     let registry = start_registry();
     let nobody = unused_address().to_string();
-    let refused = registry.run(&["cluster", "add", &nobody]);
-    assert_eq!(code(&refused), Some(1), "{}", refused.stderr);
-    assert!(refused.stderr.contains("--join"), "{}", refused.stderr);
+    let rejected = registry.run(&["cluster", "add", &nobody]);
+    assert_eq!(code(&rejected), Some(1), "{}", rejected.stderr);
+    assert!(rejected.stderr.contains("--join"), "{}", rejected.stderr);
     let other = start_registry();
-    let refused = registry.run(&["cluster", "add", &other.endpoints()]);
-    assert_eq!(code(&refused), Some(1), "{}", refused.stderr);
+    let rejected = registry.run(&["cluster", "add", &other.endpoints()]);
+    assert_eq!(code(&rejected), Some(1), "{}", rejected.stderr);
     assert!(
-        refused.stderr.contains("another cluster"),
+        rejected.stderr.contains("another cluster"),
         "{}",
-        refused.stderr
+        rejected.stderr
     );
     let last = registry.run(&["cluster", "remove", "1", "--force"]);
     assert_eq!(code(&last), Some(1), "{}", last.stderr);

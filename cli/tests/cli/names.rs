@@ -6,7 +6,7 @@ use trimtab_client::Client;
 
 use trimtab_tests::harness::Harness;
 
-use crate::other_protocols::{ask, ports};
+use crate::other_protocols::{dns_query, ports};
 use crate::process::{TRIMTAB, run};
 
 const GROUP: &str = "1.4.0-SNAPSHOT";
@@ -29,9 +29,9 @@ fn names_keep_their_case_and_callers_may_use_any() {
         assert_eq!(found["zone"], "AZ1");
     }
     let dns = registry.port(1, "dns");
-    let answer = ask(dns, &format!("{by_name}.trimtab."), RecordType::SRV);
-    assert_eq!(ports(&answer), [9041]);
-    let parent = ask(dns, "0-snapshot.catalog.trimtab.", RecordType::A);
+    let response = dns_query(dns, &format!("{by_name}.trimtab."), RecordType::SRV);
+    assert_eq!(ports(&response), [9041]);
+    let parent = dns_query(dns, "0-snapshot.catalog.trimtab.", RecordType::A);
     assert_eq!(parent.metadata.response_code, ResponseCode::NoError);
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -49,8 +49,8 @@ fn names_keep_their_case_and_callers_may_use_any() {
 fn certificate_for_a_service_that_cannot_exist_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| format!("{}/{name}", directory.path().display());
-    let made = run(&["cert", "cluster", "localhost", "--out", &path("certs")]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = run(&["cert", "cluster", "localhost", "--out", &path("certs")]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     let (ca, out, long) = (path("certs/ca"), path("out"), "a".repeat(64));
     for name in ["Catalog", "shop.cart", "trimtab", "a@b", "{name}", &long] {
         let role = format!("service/{name}");

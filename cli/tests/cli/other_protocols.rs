@@ -30,21 +30,21 @@ fn start_with_all_ports() -> Registry {
 const STREAM: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
 
-fn question(name: &str, wanted: RecordType) -> Vec<u8> {
+fn question(name: &str, record_type: RecordType) -> Vec<u8> {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
-    message.add_query(Query::query(Name::from_ascii(name).unwrap(), wanted));
+    message.add_query(Query::query(Name::from_ascii(name).unwrap(), record_type));
     message.to_vec().unwrap()
 }
 
 /// Sends a DNS query over UDP. Repeats it if there is no response within 2 seconds.
-pub(crate) fn ask(dns: &str, name: &str, wanted: RecordType) -> Message {
+pub(crate) fn dns_query(dns: &str, name: &str, record_type: RecordType) -> Message {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let time_limit = Duration::from_secs(2);
-    socket.set_read_timeout(Some(time_limit)).unwrap();
+    let timeout = Duration::from_secs(2);
+    socket.set_read_timeout(Some(timeout)).unwrap();
     let mut buffer = [0; 1_500];
-    for _ in 0..WAIT_TIMEOUT.as_secs() / time_limit.as_secs() {
-        socket.send_to(&question(name, wanted), dns).unwrap();
+    for _ in 0..WAIT_TIMEOUT.as_secs() / timeout.as_secs() {
+        socket.send_to(&question(name, record_type), dns).unwrap();
         if let Ok(length) = socket.recv(&mut buffer) {
             return Message::from_vec(&buffer[..length]).unwrap();
         }
@@ -52,21 +52,25 @@ pub(crate) fn ask(dns: &str, name: &str, wanted: RecordType) -> Message {
     panic!("no answer about {name}");
 }
 
-pub(crate) fn ask_over_tcp(dns: &str, name: &str, wanted: RecordType) -> Message {
+pub(crate) fn dns_query_tcp(dns: &str, name: &str, record_type: RecordType) -> Message {
     let mut stream = TcpStream::connect(dns).unwrap();
-    ask_on(&mut stream, name, wanted).unwrap()
+    dns_query_on(&mut stream, name, record_type).unwrap()
 }
 
 /// Sends a DNS query over TCP. Fails if the replica closes the connection.
-fn ask_on(stream: &mut TcpStream, name: &str, wanted: RecordType) -> io::Result<Message> {
-    let question = question(name, wanted);
+fn dns_query_on(
+    stream: &mut TcpStream,
+    name: &str,
+    record_type: RecordType,
+) -> io::Result<Message> {
+    let question = question(name, record_type);
     let length = u16::try_from(question.len()).unwrap();
     stream.write_all(&[&length.to_be_bytes(), question.as_slice()].concat())?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
-    let mut answer = vec![0; u16::from_be_bytes(length).into()];
-    stream.read_exact(&mut answer)?;
-    Ok(Message::from_vec(&answer).unwrap())
+    let mut response = vec![0; u16::from_be_bytes(length).into()];
+    stream.read_exact(&mut response)?;
+    Ok(Message::from_vec(&response).unwrap())
 }
 
 pub(crate) fn ports(message: &Message) -> Vec<u16> {
@@ -87,22 +91,22 @@ fn dns_follows_a_switch_and_is_waited_for() {
     let replica = &registry.json(&["cluster", "status"])["replicas"][0];
     assert_eq!(replica["dns_address"], dns);
 
-    let told = ask(dns, "CATALOG.trimtab.", RecordType::A);
-    assert_eq!(told.metadata.response_code, ResponseCode::NoError);
-    assert!(told.metadata.authoritative);
-    assert_eq!(told.answers[0].data.to_string(), "127.0.0.1");
+    let reported = dns_query(dns, "CATALOG.trimtab.", RecordType::A);
+    assert_eq!(reported.metadata.response_code, ResponseCode::NoError);
+    assert!(reported.metadata.authoritative);
+    assert_eq!(reported.answers[0].data.to_string(), "127.0.0.1");
     assert_eq!(
-        told.answers[0].name.to_string(),
+        reported.answers[0].name.to_string(),
         "CATALOG.trimtab.",
         "the name is spelled as in the query"
     );
     assert_eq!(
-        ports(&ask(dns, "catalog.trimtab.", RecordType::SRV)),
+        ports(&dns_query(dns, "catalog.trimtab.", RecordType::SRV)),
         [9041]
     );
-    let unknown = ask(dns, "cart.trimtab.", RecordType::A).metadata;
+    let unknown = dns_query(dns, "cart.trimtab.", RecordType::A).metadata;
     assert_eq!(unknown.response_code, ResponseCode::NXDomain);
-    let elsewhere = ask(dns, "example.com.", RecordType::A).metadata;
+    let elsewhere = dns_query(dns, "example.com.", RecordType::A).metadata;
     assert_eq!(elsewhere.response_code, ResponseCode::Refused);
 
     // A DNS client may have cached the earlier response, for 5 seconds.
@@ -122,8 +126,8 @@ fn dns_follows_a_switch_and_is_waited_for() {
     assert!(caller["revision"].as_u64() < status["route_revision"].as_u64());
 
     // New responses use the new route at once.
-    let told = ask_over_tcp(dns, "catalog.trimtab.", RecordType::SRV);
-    assert_eq!(ports(&told), [9042]);
+    let reported = dns_query_tcp(dns, "catalog.trimtab.", RecordType::SRV);
+    assert_eq!(ports(&reported), [9042]);
     registry.until(&["status", "catalog"], |status| {
         status["callers_confirmed"] == status["callers"]
     });
@@ -133,16 +137,17 @@ fn dns_follows_a_switch_and_is_waited_for() {
 fn connection_above_the_limit_replaces_the_oldest_one() {
     let registry = start_with_all_ports();
     let dns = registry.port(1, "dns");
-    let ask = |stream: &mut TcpStream| ask_on(stream, "catalog.trimtab.", RecordType::A);
+    let dns_query =
+        |stream: &mut TcpStream| dns_query_on(stream, "catalog.trimtab.", RecordType::A);
     let mut open: Vec<TcpStream> = (0..64).map(|_| connect(dns)).collect();
     for stream in &mut open {
-        ask(stream).unwrap();
+        dns_query(stream).unwrap();
     }
-    ask(&mut connect(dns)).unwrap();
-    ask(&mut open[0]).unwrap_err();
-    ask(&mut open[1]).unwrap();
+    dns_query(&mut connect(dns)).unwrap();
+    dns_query(&mut open[0]).unwrap_err();
+    dns_query(&mut open[1]).unwrap();
 
-    let _silent: Vec<TcpStream> = (0..40).map(|_| connect(registry.port(1, "http"))).collect();
+    let _idle: Vec<TcpStream> = (0..40).map(|_| connect(registry.port(1, "http"))).collect();
     assert!(metrics(&registry).contains("trimtab_is_leader 1"));
 }
 
@@ -151,13 +156,13 @@ fn dns_gives_an_a_record_for_an_ipv4_mapped_address() {
     let registry = start_with_all_ports();
     let _instance = registry.register("catalog", "v1", "a", "[::ffff:127.0.0.1]:9041");
     let dns = registry.port(1, "dns");
-    let told = ask(dns, "catalog.trimtab.", RecordType::A);
-    assert_eq!(told.answers[0].data.to_string(), "127.0.0.1");
-    let told = ask(dns, "catalog.trimtab.", RecordType::AAAA);
-    assert!(told.answers.is_empty(), "{told}");
-    let told = ask(dns, "catalog.trimtab.", RecordType::SRV);
-    assert_eq!(ports(&told), [9041]);
-    assert_eq!(told.additionals[0].data.to_string(), "127.0.0.1");
+    let reported = dns_query(dns, "catalog.trimtab.", RecordType::A);
+    assert_eq!(reported.answers[0].data.to_string(), "127.0.0.1");
+    let reported = dns_query(dns, "catalog.trimtab.", RecordType::AAAA);
+    assert!(reported.answers.is_empty(), "{reported}");
+    let reported = dns_query(dns, "catalog.trimtab.", RecordType::SRV);
+    assert_eq!(ports(&reported), [9041]);
+    assert_eq!(reported.additionals[0].data.to_string(), "127.0.0.1");
 }
 
 #[test]
@@ -166,8 +171,8 @@ fn dns_answers_with_a_dark_group_when_no_other_is_ready() {
     let old = registry.register("catalog", "v1", "a", "127.0.0.1:9041");
     let _new = registry.register("catalog", "v2", "b", "127.0.0.1:9042");
     assert_eq!(old.terminate(), Some(0));
-    let told = ask(registry.port(1, "dns"), "catalog.trimtab.", RecordType::SRV);
-    assert_eq!(ports(&told), [9042]);
+    let reported = dns_query(registry.port(1, "dns"), "catalog.trimtab.", RecordType::SRV);
+    assert_eq!(ports(&reported), [9042]);
 
     let status = registry.run(&["status", "catalog"]).stdout;
     let alarm = "alarm: no instance of v1 is ready: all calls to catalog go to v2. \
@@ -184,10 +189,10 @@ const METRICS: &str = "GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: clo
 pub(crate) fn metrics(registry: &Registry) -> String {
     let mut stream = TcpStream::connect(registry.port(1, "http")).unwrap();
     stream.write_all(METRICS.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    response
 }
 
 #[test]
@@ -206,12 +211,12 @@ fn older_stopped_releases_are_hidden_from_status_and_metrics() {
         (!has_series("v1") && has_series("v2") && has_series("v5")).then_some(())
     });
 
-    let status = registry.print(&["status", "catalog"]);
+    let status = registry.stdout(&["status", "catalog"]);
     assert!(
         !status.contains("\nv1 ") && status.contains("\nv2 "),
         "{status}"
     );
-    let all = registry.print(&["status", "catalog", "--all"]);
+    let all = registry.stdout(&["status", "catalog", "--all"]);
     assert!(all.contains("\nv1 "), "{all}");
 }
 
@@ -255,14 +260,14 @@ fn subscription() -> Vec<u8> {
 }
 
 /// Sends `opening` to the xDS port. Returns whether the response contains `catalog`.
-fn is_told(registry: &Registry, opening: &[u8]) -> bool {
+fn gets_response(registry: &Registry, opening: &[u8]) -> bool {
     let mut stream = TcpStream::connect(registry.port(1, "xds")).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(opening).unwrap();
-    let (mut told, mut buffer) = (Vec::new(), [0; 4_096]);
+    let (mut reported, mut buffer) = (Vec::new(), [0; 4_096]);
     while let Ok(length @ 1..) = stream.read(&mut buffer) {
-        told.extend_from_slice(&buffer[..length]);
-        if told.windows(7).any(|window| window == b"catalog") {
+        reported.extend_from_slice(&buffer[..length]);
+        if reported.windows(7).any(|window| window == b"catalog") {
             return true;
         }
     }
@@ -293,18 +298,18 @@ fn random_bytes_close_no_port() {
     let length = u16::try_from(query.len()).unwrap().to_be_bytes();
     let over_tcp = [&length, query.as_slice()].concat();
     let subscription = subscription();
-    assert!(is_told(&registry, &subscription));
+    assert!(gets_response(&registry, &subscription));
 
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let mut chance = SmallRng::seed_from_u64(6);
+    let mut rng = SmallRng::seed_from_u64(6);
     for _ in 0..500 {
         let mut damaged = |bytes: &[u8]| {
             let mut bytes = bytes.to_vec();
-            for _ in 0..chance.random_range(1..5) {
-                let at = chance.random_range(0..bytes.len());
-                bytes[at] = chance.random();
+            for _ in 0..rng.random_range(1..5) {
+                let at = rng.random_range(0..bytes.len());
+                bytes[at] = rng.random();
             }
-            bytes.truncate(chance.random_range(1..=bytes.len()));
+            bytes.truncate(rng.random_range(1..=bytes.len()));
             bytes
         };
         let dns = registry.port(1, "dns");
@@ -319,10 +324,10 @@ fn random_bytes_close_no_port() {
             let _ = stream.write_all(&bytes);
         }
     }
-    assert!(is_told(&registry, &subscription));
+    assert!(gets_response(&registry, &subscription));
     assert!(metrics(&registry).contains("trimtab_is_leader 1"));
-    let told = ask(registry.port(1, "dns"), "catalog.trimtab.", RecordType::SRV);
-    assert_eq!(ports(&told), [9041]);
+    let reported = dns_query(registry.port(1, "dns"), "catalog.trimtab.", RecordType::SRV);
+    assert_eq!(ports(&reported), [9041]);
 }
 
 /// Connects to a port of a replica. Retries, because the xDS port may open shortly after the
@@ -342,7 +347,7 @@ fn connect(address: &str) -> TcpStream {
 fn idle_connection_is_closed_on_every_port() {
     let registry = start_with_all_ports();
     let [xds, dns, http] = ["xds", "dns", "http"].map(|name| registry.port(1, name));
-    let begun: [(&str, &[u8]); 5] = [
+    let partial: [(&str, &[u8]); 5] = [
         (&registry.address(1), b"PRI * HTTP/2.0"),
         (xds, b"PRI * HTTP/2.0"),
         (dns, &[0, 30, 1]),
@@ -350,7 +355,7 @@ fn idle_connection_is_closed_on_every_port() {
         (http, b"GET /other HTTP/1.0\r\n\r\n"),
     ];
     let mut hanging = Vec::new();
-    for (port, beginning) in begun {
+    for (port, beginning) in partial {
         for sent in [&[], beginning] {
             let mut stream = connect(port);
             stream.write_all(sent).unwrap();
@@ -399,13 +404,13 @@ fn client_that_resets_its_requests_does_not_fill_the_log() {
 #[test]
 fn replica_serves_prometheus_metrics() {
     let registry = start_with_all_ports();
-    ask(registry.port(1, "dns"), "cart.trimtab.", RecordType::A);
-    let answer = metrics(&registry);
+    dns_query(registry.port(1, "dns"), "cart.trimtab.", RecordType::A);
+    let response = metrics(&registry);
     for line in [
         "trimtab_is_leader 1",
         "trimtab_dns_responses_total{outcome=\"nxdomain\"} 1",
     ] {
-        assert!(answer.contains(line), "no {line} in {answer}");
+        assert!(response.contains(line), "no {line} in {response}");
     }
 }
 
@@ -437,9 +442,9 @@ fn a_bootstrap_names_where_replicas_answer_xds() {
     assert!(!warns(&[&named[..], &edge].concat()));
     assert!(!warns(&["xds", "bootstrap", "--servers", "registry:7080"]));
     let envoy = of(&edge);
-    let wanted =
+    let expected =
         json!({"services": ["catalog"], "listen": "127.0.0.1:8080", "exports_requests": true});
-    assert_eq!(envoy["node"]["metadata"]["trimtab"], wanted);
+    assert_eq!(envoy["node"]["metadata"]["trimtab"], expected);
     let registry_cluster = &envoy["static_resources"]["clusters"][0];
     let replicas = &registry_cluster["load_assignment"]["endpoints"][0]["lb_endpoints"];
     assert_eq!(replicas.as_array().unwrap().len(), 2);

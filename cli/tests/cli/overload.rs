@@ -23,7 +23,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::harness::Harness;
-use trimtab_tests::process::Done;
+use trimtab_tests::process::CommandOutput;
 use trimtab_tests::registry::Registry;
 use trimtab_tests::watch_stream::Watch;
 use trimtab_tls::Expected;
@@ -68,7 +68,7 @@ impl Replica {
         watch
     }
 
-    fn run_as_operator(&self, arguments: &[&str]) -> Done {
+    fn run_as_operator(&self, arguments: &[&str]) -> CommandOutput {
         block_in_place(|| self.registry.run(arguments))
     }
 
@@ -151,7 +151,7 @@ fn instance(service: &str, group: &str, port: u16) -> RegisterRequest {
 }
 
 /// Opens a watch stream, and closes it at once.
-async fn try_to_watch(channel: Channel) -> Result<(), Status> {
+async fn try_watch(channel: Channel) -> Result<(), Status> {
     let requests = tokio_stream::empty::<WatchRequest>();
     DiscoveryClient::new(channel)
         .watch(requests)
@@ -212,11 +212,11 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
     replica.fill_to(100).await;
 
     let new_caller = replica.channel("service/cart");
-    let try_again = async || try_to_watch(new_caller.clone()).await;
-    let refused = eventually("a refusal", try_again, Result::is_err).await;
-    assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+    let try_again = async || try_watch(new_caller.clone()).await;
+    let rejected = eventually("a refusal", try_again, Result::is_err).await;
+    assert_eq!(rejected.unwrap_err().code(), Code::ResourceExhausted);
     let plaintext = replica.endpoint().connect_lazy();
-    try_to_watch(plaintext).await.unwrap_err();
+    try_watch(plaintext).await.unwrap_err();
     replica.assert_counted("overload");
     assert!(replica.metrics().contains("alarms{kind=\"overloaded\""));
     let status = replica.run_as_operator(&["cluster", "status"]);
@@ -227,7 +227,7 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
     );
 
     // Each of these has a new connection.
-    try_to_watch(replica.channel("operator/ann")).await.unwrap();
+    try_watch(replica.channel("operator/ann")).await.unwrap();
     let mut peer = PeerClient::new(replica.channel("replica/2"));
     let identify = IdentifyRequest {
         replica_id: 2,
@@ -240,12 +240,12 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
     };
     let keepalives = tokio_stream::once(keepalive).chain(tokio_stream::pending());
     let mut instance = RegistrationClient::new(replica.channel("service/catalog"));
-    let mut answers = instance.keepalive(keepalives).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap().unwrap().lost, []);
+    let mut responses = instance.keepalive(keepalives).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap().unwrap().lost, []);
 
     // The old caller follows the change. The refused one does not, so `--wait` must fail.
     let retries = AbortOnDropHandle::new(tokio::spawn(async move {
-        while try_to_watch(new_caller.clone()).await.is_err() {
+        while try_watch(new_caller.clone()).await.is_err() {
             sleep(Duration::from_millis(200)).await;
         }
     }));
@@ -253,7 +253,7 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
     let switched = replica.run_as_operator(&switch);
     assert_eq!(switched.code, Some(0), "{}", switched.stderr);
     let (update, _) = old_caller.next_view().await;
-    old_caller.confirm("catalog", update.revision).await;
+    old_caller.ack("catalog", update.revision).await;
     let wait = |timeout| [&switch[..], &["--wait", "--timeout", timeout]].concat();
     let waited = replica.run_as_operator(&wait("2s"));
     assert_ne!(waited.code, Some(0), "{}", waited.stdout);
@@ -283,8 +283,8 @@ async fn identity_that_leaks_streams_is_refused_on_all_its_connections_and_other
             .acks(request.clone())
             .await
     };
-    let refused = acks_of("service/cart").await.unwrap_err();
-    assert!(refused.message().contains("one identity"), "{refused}");
+    let rejected = acks_of("service/cart").await.unwrap_err();
+    assert!(rejected.message().contains("one identity"), "{rejected}");
     replica.assert_counted("subscription_quota");
     acks_of("service/web").await.unwrap();
 
@@ -292,11 +292,11 @@ async fn identity_that_leaks_streams_is_refused_on_all_its_connections_and_other
     for number in 0..56 {
         caller.subscribe(&format!("s{number}"), None).await;
     }
-    let refused = eventually(
+    let rejected = eventually(
         "a refusal",
         async || caller.next_result().await,
         Result::is_err,
     )
     .await;
-    assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+    assert_eq!(rejected.unwrap_err().code(), Code::ResourceExhausted);
 }

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::process::Command;
 
 use trimtab_tests::harness::Harness;
-use trimtab_tests::process::{Done, Process, user_command};
+use trimtab_tests::process::{CommandOutput, Process, user_command};
 use trimtab_tests::registry::Registry;
 
 pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
@@ -24,8 +24,8 @@ pub(crate) fn start(arguments: &[&str]) -> Process {
 }
 
 /// Runs `trimtab` until it ends.
-pub(crate) fn run(arguments: &[&str]) -> Done {
-    Done::of(trimtab(arguments).output().unwrap())
+pub(crate) fn run(arguments: &[&str]) -> CommandOutput {
+    CommandOutput::new(trimtab(arguments).output().unwrap())
 }
 
 /// Starts a registry with one replica.

@@ -21,7 +21,7 @@ fn registry() -> (Registry, Vec<trimtab_tests::process::Process>) {
 
 #[test]
 fn answers_have_a_stable_json_form() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let catalog = "catalog";
     golden::check_json("services.json", &registry.json(&["services"]));
     golden::check_json("resolve.json", &registry.json(&["resolve", catalog]));
@@ -36,7 +36,7 @@ fn answers_have_a_stable_json_form() {
 
 #[test]
 fn results_are_tables_by_default() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let services = registry.run(&["services"]).stdout;
     let first: Vec<&str> = services
         .lines()
@@ -58,16 +58,16 @@ fn results_are_tables_by_default() {
         "{status}"
     );
     assert!(status.contains("v42    dark"), "{status}");
-    let coloured = registry
+    let colored = registry
         .run(&["status", "catalog", "--color", "always"])
         .stdout;
-    assert!(coloured.contains("\u{1b}["), "{coloured}");
+    assert!(colored.contains("\u{1b}["), "{colored}");
     assert!(!status.contains("\u{1b}["), "{status}");
 }
 
 #[test]
 fn tables_fit_80_columns() {
-    let (registry, _held) = registry();
+    let (registry, _registered) = registry();
     let drain = [
         "instance",
         "drain",
@@ -124,8 +124,8 @@ fn a_watch_prints_each_change_as_a_line() {
 fn service_without_instances_is_gone_until_it_is_forgotten() {
     let registry = start_registry();
     let held = registry.register("old", "v1", "a", "127.0.0.1:9001");
-    let refused = registry.run(&["forget", "old", "--output=json"]);
-    refused.assert_error(1, "rejected");
+    let rejected = registry.run(&["forget", "old", "--output=json"]);
+    rejected.assert_error(1, "rejected");
     assert_eq!(held.terminate(), Some(0));
     registry.until(&["status"], |all| {
         all["services"][0]["gone_for_ms"].is_number()
@@ -159,7 +159,7 @@ fn change_does_not_wait_for_a_watch() {
 
 #[test]
 fn a_watch_outlives_the_replica_it_asks() {
-    let (mut registry, _held) = registry();
+    let (mut registry, _registered) = registry();
     let watch = registry.start_command(&["watch", "catalog", "--output", "json"]);
     let line = || -> Value { serde_json::from_str(&watch.line()).unwrap() };
     let mut revision = line()["revision"].as_u64();

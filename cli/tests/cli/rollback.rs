@@ -31,8 +31,8 @@ fn ship_script(endpoints: &str, new: &str, instances: &str) -> Command {
     let page = include_str!("../../../docs/guides/rollouts.md");
     let script = page.split("```sh\n").nth(1).unwrap();
     let script = script.split("```").next().unwrap();
-    let programs = Path::new(TRIMTAB).parent().unwrap().display();
-    let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
+    let bin_dir = Path::new(TRIMTAB).parent().unwrap().display();
+    let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap());
     let mut ship = user_command("sh", &["-c", script, "ship", "catalog", new]);
     ship.arg(instances)
         .env("PATH", path)
@@ -54,10 +54,10 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
     let stopped = ship(&["--check=trimtab rollback catalog v2 --actor ann --reason slow"]);
     assert_eq!(stopped.status.code(), Some(5));
     let again = ship(&[]);
-    let said = String::from_utf8_lossy(&again.stderr);
-    assert_eq!(again.status.code(), Some(1), "{said}");
+    let output = String::from_utf8_lossy(&again.stderr);
+    assert_eq!(again.status.code(), Some(1), "{output}");
     for part in ["taken back by a rollback by ann", "(slow)", "--retry"] {
-        assert!(said.contains(part), "{said}");
+        assert!(output.contains(part), "{output}");
     }
     let status = registry.json(&["status", "catalog"]);
     assert_eq!(status["groups"][1]["state"], "rolled_back");
@@ -65,7 +65,7 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
     forced.assert_error(1, "rejected");
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 
-    let _repair = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
+    let _fix = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
     let stopped = ship(&["--retry", "--check=trimtab switch catalog v3"]);
     assert_eq!(stopped.status.code(), Some(5));
     assert_eq!(weights(&registry), json!({"v3": 10_000}));

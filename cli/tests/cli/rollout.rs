@@ -5,23 +5,23 @@ use std::fs;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::process::{Done, Process, log_file};
+use trimtab_tests::process::{CommandOutput, Process, log_file};
 use trimtab_tests::registry::Registry;
 
 use crate::process::{start_registry, trimtab};
 
 #[cfg(feature = "full")]
-mod after_shipping;
-mod answers;
+mod after_completion;
 mod bake;
 mod caller;
 mod checks;
 mod defaults;
 #[cfg(feature = "full")]
 mod guide_script;
+mod manual_control;
 #[cfg(feature = "full")]
 mod outages;
-mod steering;
+mod outcomes;
 #[cfg(feature = "full")]
 mod webhook;
 
@@ -29,7 +29,7 @@ const ROLLED_BACK: i32 = 5;
 const HELD: i32 = 6;
 
 /// A plan whose steps pass by time, so that it needs no caller.
-const BY_TIME: &str = "--steps 10%,50% --step-time 1s --bake 1s --if-no-data continue";
+const TIMED_PLAN: &str = "--steps 10%,50% --step-time 1s --bake 1s --if-no-data continue";
 
 /// A registry in which each service has v1 with all calls, and v2 and v3 without calls.
 struct Releases {
@@ -38,7 +38,7 @@ struct Releases {
 }
 
 impl Releases {
-    fn of(services: &[&str]) -> Self {
+    fn new(services: &[&str]) -> Self {
         let registry = start_registry();
         let mut instances = Vec::new();
         for service in services {
@@ -55,8 +55,8 @@ impl Releases {
 
     /// Runs a command line without quotes. Panics unless it ends with this exit code.
     #[track_caller]
-    fn expect(&self, code: i32, line: &str) -> Done {
-        let done = self.registry.run(&words(line));
+    fn expect(&self, code: i32, line: &str) -> CommandOutput {
+        let done = self.registry.run(&split_args(line));
         let output = format!("{line}\n{}{}", done.stdout, done.stderr);
         assert_eq!(done.code, Some(code), "{output}");
         done
@@ -64,14 +64,14 @@ impl Releases {
 
     /// Runs a command line with JSON output, and asserts its exit code and error reason.
     #[track_caller]
-    fn expect_error(&self, code: i32, reason: &str, line: &str) -> Done {
+    fn expect_error(&self, code: i32, reason: &str, line: &str) -> CommandOutput {
         let done = self.expect(code, &format!("{line} --output=json"));
         done.assert_error(code, reason);
         done
     }
 
     fn json(&self, line: &str) -> Value {
-        self.registry.json(&words(line))
+        self.registry.json(&split_args(line))
     }
 
     /// The newest rollout of `catalog`.
@@ -97,7 +97,7 @@ struct Job {
 impl Job {
     fn start(endpoints: &str, line: &str, check: Option<&str>) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut command = trimtab(&words(line));
+        let mut command = trimtab(&split_args(line));
         command
             .args(check.iter().flat_map(|check| ["--check", check]))
             .args(["--endpoints", endpoints])
@@ -112,7 +112,7 @@ impl Job {
     }
 
     /// Waits until stderr has this text.
-    fn until_said(&self, text: &str) {
+    fn wait_for_stderr(&self, text: &str) {
         wait_until(text, || self.stderr().contains(text).then_some(()));
     }
 
@@ -123,10 +123,10 @@ impl Job {
 
     /// Waits for the end. Panics unless it has this exit code.
     #[track_caller]
-    fn expect(mut self, code: i32) -> Done {
+    fn expect(mut self, code: i32) -> CommandOutput {
         let status = self.process.wait();
         let lines = std::iter::from_fn(|| self.process.next_line());
-        let done = Done {
+        let done = CommandOutput {
             code: status.code(),
             stdout: lines.map(|line| line + "\n").collect(),
             stderr: self.stderr(),
@@ -136,7 +136,7 @@ impl Job {
     }
 }
 
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
@@ -147,8 +147,8 @@ fn only(group: &str) -> Value {
 
 /// Asserts that `text` has these parts in this order, wherever its lines are wrapped.
 #[track_caller]
-fn assert_says(text: &str, parts: &[&str]) {
-    let joined = words(text).join(" ");
+fn assert_contains_in_order(text: &str, parts: &[&str]) {
+    let joined = split_args(text).join(" ");
     let mut rest = joined.as_str();
     for part in parts {
         let found = rest.split_once(part);

@@ -27,8 +27,8 @@ rule 2: header x-tester=alice to v2
 rule 3: cookie user=qa-* to v2 with fallback
 ";
     for command in ["rules catalog", "status catalog", "resolve catalog"] {
-        let shown = print(command);
-        assert!(shown.contains(rules), "{shown}");
+        let printed = print(command);
+        assert!(printed.contains(rules), "{printed}");
     }
     let header = json!({"header": {"name": "x-tester", "value": {"exact": "alice"}}});
     assert_eq!(
@@ -53,7 +53,7 @@ catalog  path-prefix /beta/ to v2                   1      -
 
     print("rollback catalog v2");
     assert!(print("rules catalog").contains("no rules"));
-    for (flags, code, said) in [
+    for (flags, code, output) in [
         ("--header x-beta --to v2", 1, "--retry"),
         ("--header host=a --to v1", 2, "--header must be a header"),
         ("--header x-request-id --to v1", 2, "must be a header"),
@@ -62,9 +62,13 @@ catalog  path-prefix /beta/ to v2                   1      -
         ("--header a --cookie b --to v1", 2, "cannot be used with"),
         ("--header a --remove --fallback", 2, "cannot be used with"),
     ] {
-        let refused = run(&format!("rules catalog {flags}"));
-        assert_eq!(refused.code, Some(code), "{flags}: {}", refused.stderr);
-        assert!(refused.stderr.contains(said), "{flags}: {}", refused.stderr);
+        let rejected = run(&format!("rules catalog {flags}"));
+        assert_eq!(rejected.code, Some(code), "{flags}: {}", rejected.stderr);
+        assert!(
+            rejected.stderr.contains(output),
+            "{flags}: {}",
+            rejected.stderr
+        );
     }
     let retried = run("rules catalog --header x-beta --to v2 --retry");
     assert_eq!(retried.code, Some(0), "{}", retried.stderr);

@@ -12,7 +12,7 @@ use trimtab_tests::registry::Registry;
 use crate::process::{TRIMTAB, run, trimtab};
 
 mod kubernetes_secrets;
-mod small_roles;
+mod restricted_roles;
 
 /// Starts one replica with TLS, and with these additional flags of `trimtab serve`.
 fn start_secure(flags: &[&str]) -> Registry {
@@ -23,13 +23,13 @@ fn start_secure(flags: &[&str]) -> Registry {
 #[test]
 fn files_of_the_cert_commands_connect_replicas_operator_and_instance() {
     let mut registry = Harness::replicas(3).prepare(TRIMTAB);
-    let certs = registry.beside("certs");
-    let made = run(&[&["cert", "cluster", "--out", &certs][..], &["127.0.0.1"; 3]].concat());
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let certs = registry.temp_path("certs");
+    let created = run(&[&["cert", "cluster", "--out", &certs][..], &["127.0.0.1"; 3]].concat());
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     for id in registry.ids() {
         registry.launch_with(id, trimtab(&[]), &[&format!("--tls={certs}/replica-{id}")]);
     }
-    registry.until_ready(&registry.ids());
+    registry.wait_until_ready(&registry.ids());
     let (ca, catalog) = (format!("{certs}/ca"), format!("{certs}/catalog"));
     let issued = run(&[
         "cert",
@@ -51,38 +51,50 @@ fn files_of_the_cert_commands_connect_replicas_operator_and_instance() {
 #[test]
 fn replica_does_not_start_with_the_certificate_of_an_operator() {
     let certificates = Certificates::default();
-    let operator = certificates.of("operator/ann");
+    let operator = certificates.dir_for("operator/ann");
     let data = tempfile::tempdir().unwrap();
 
-    let refused = run(&[
+    let rejected = run(&[
         "serve",
         "--listen=127.0.0.1:0",
         "--until-stdin-closes",
         &format!("--data-dir={}", data.path().display()),
         &format!("--tls={}", operator.display()),
     ]);
-    assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains("no replica"), "{}", refused.stderr);
+    assert_eq!(rejected.code, Some(2), "{}", rejected.stderr);
+    assert!(
+        rejected.stderr.contains("no replica"),
+        "{}",
+        rejected.stderr
+    );
 }
 
 #[test]
 fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     let mut registry = start_secure(&[]);
     let switch = ["switch", "catalog", "v1"];
-    let refused = registry.run_as("service/catalog", &switch);
-    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
+    let rejected = registry.run_as("service/catalog", &switch);
+    assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
     for part in [
         "trimtab switch",
         "spiffe://trimtab/service/catalog",
         "operator/NAME",
         "Set TRIMTAB_TLS",
     ] {
-        assert!(refused.stderr.contains(part), "{part}: {}", refused.stderr);
+        assert!(
+            rejected.stderr.contains(part),
+            "{part}: {}",
+            rejected.stderr
+        );
     }
     let other = ["register", "cart", "v1", "127.0.0.1:1", "--timeout", "5s"];
-    let refused = registry.run_as("service/catalog", &other);
-    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
-    assert!(refused.stderr.contains("not of cart"), "{}", refused.stderr);
+    let rejected = registry.run_as("service/catalog", &other);
+    assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
+    assert!(
+        rejected.stderr.contains("not of cart"),
+        "{}",
+        rejected.stderr
+    );
 
     let revoke = ["auth", "revoke", "service/catalgo"];
     let misspelled = registry.run(&revoke);
@@ -98,10 +110,10 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
 
     // Replicas also refuse a certificate of another CA.
     let others = Certificates::default();
-    let foreign = others.of("operator/mallory");
+    let foreign = others.dir_for("operator/mallory");
     registry.tls = Some(foreign);
-    let refused = registry.run(&[&switch[..], &["--output=json"]].concat());
-    refused.assert_error(1, "unauthenticated");
+    let rejected = registry.run(&[&switch[..], &["--output=json"]].concat());
+    rejected.assert_error(1, "unauthenticated");
 }
 
 #[test]
@@ -125,8 +137,8 @@ fn certificate_is_replaced_only_by_one_that_others_accept() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     for ca in ["old", "next"] {
-        let made = run(&["cert", "cluster", "127.0.0.1", "--out", &path(ca)]);
-        assert_eq!(made.code, Some(0), "{}", made.stderr);
+        let created = run(&["cert", "cluster", "127.0.0.1", "--out", &path(ca)]);
+        assert_eq!(created.code, Some(0), "{}", created.stderr);
     }
     let replica = path("old/replica-1");
     let issue = |role: &str, ca: &str| {
@@ -181,10 +193,10 @@ pub(crate) fn openssl(address: &str, arguments: &[&str]) -> String {
 fn every_port_refuses_clients_without_a_valid_certificate() {
     let registry = start_secure(&["--revoked", "service/cart"]);
     let others = Certificates::default();
-    let foreign = others.of("operator/mallory");
+    let foreign = others.dir_for("operator/mallory");
     let file = |directory: &Path, name| directory.join(name).to_str().unwrap().to_owned();
     let foreign = (file(&foreign, "tls.crt"), file(&foreign, "tls.key"));
-    let cart = registry.certificates().of("service/cart");
+    let cart = registry.certificates().dir_for("service/cart");
     let revoked = (file(&cart, "tls.crt"), file(&cart, "tls.key"));
     let others = ["xds", "http"].map(|name| (name, registry.port(1, name)));
     for (port, address) in [&[("main", &*registry.address(1))][..], &others].concat() {
@@ -193,13 +205,13 @@ fn every_port_refuses_clients_without_a_valid_certificate() {
         // Probes have no certificate. tests/system/web checks that they can do nothing else.
         if port != "http" {
             let anonymous = openssl(address, &["-tls1_3"]);
-            let is_refused = anonymous.contains("SSL alert number 116");
-            assert!(is_refused, "{port}: {anonymous}");
+            let is_rejected = anonymous.contains("SSL alert number 116");
+            assert!(is_rejected, "{port}: {anonymous}");
         }
         for ((certificate, key), alert) in [(&foreign, 48), (&revoked, 44)] {
-            let refused = openssl(address, &["-tls1_3", "-cert", certificate, "-key", key]);
+            let rejected = openssl(address, &["-tls1_3", "-cert", certificate, "-key", key]);
             let alert = format!("SSL alert number {alert}");
-            assert!(refused.contains(&alert), "{port}: {refused}");
+            assert!(rejected.contains(&alert), "{port}: {rejected}");
         }
     }
 }
@@ -209,18 +221,18 @@ fn key_is_written_only_where_other_users_cannot_read_or_replace_it() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let certs = path("certs");
-    let made = run(&["cert", "cluster", "127.0.0.1", "--out", &certs]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = run(&["cert", "cluster", "127.0.0.1", "--out", &certs]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     let (ca, shared, own) = (path("certs/ca"), path("shared"), path("own"));
     let issue = |out: &str| run(&["cert", "issue", "service/cart", "--ca", &ca, "--out", out]);
     std::fs::create_dir(&shared).unwrap();
     std::fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
-    let refused = issue(&shared);
-    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
+    let rejected = issue(&shared);
+    assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
     assert!(
-        refused.stderr.contains("other users can write"),
+        rejected.stderr.contains("other users can write"),
         "{}",
-        refused.stderr
+        rejected.stderr
     );
     assert_eq!(std::fs::read_dir(&shared).unwrap().count(), 0);
 

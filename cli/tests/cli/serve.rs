@@ -14,7 +14,7 @@ fn a_replica_stops_in_order_when_asked() {
 #[test]
 fn a_killed_replica_comes_back_with_what_it_acknowledged() {
     let mut registry = start_registry();
-    let _held = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
+    let _registered = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
     let before = registry.json(&["history", "catalog"]);
     registry.start(&[1]);
     assert_eq!(registry.json(&["history", "catalog"]), before);
@@ -73,10 +73,10 @@ fn all_addresses_are_refused_as_the_address_of_a_replica() {
 #[test]
 fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
     let registry = start_registry();
-    let _held = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
+    let _registered = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
     let (data, moved) = (
         registry.data_dir(1).display().to_string(),
-        registry.beside("moved"),
+        registry.temp_path("moved"),
     );
     std::fs::rename(&data, &moved).unwrap();
     registry.until(&["cluster", "status"], |status| {
@@ -84,18 +84,20 @@ fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
             .to_string()
             .contains("it was deleted or moved")
     });
-    let refused = registry.run(&["switch", "catalog", "v41", "--timeout", SHORT_TIMEOUT]);
-    assert_ne!(refused.code, Some(0));
+    let rejected = registry.run(&["switch", "catalog", "v41", "--timeout", SHORT_TIMEOUT]);
+    assert_ne!(rejected.code, Some(0));
     assert!(
-        refused.stderr.contains("snapshot save"),
+        rejected.stderr.contains("snapshot save"),
         "{}",
-        refused.stderr
+        rejected.stderr
     );
-    let snapshot = registry.beside("saved.snap");
+    let snapshot = registry.temp_path("saved.snap");
     let saved = registry.run(&["snapshot", "save", &snapshot, "--allow-stale"]);
     assert_eq!(saved.code, Some(0), "{}", saved.stderr);
     std::fs::rename(&moved, &data).unwrap();
-    registry.until(&["switch", "catalog", "v41"], |answer| !answer.is_null());
+    registry.until(&["switch", "catalog", "v41"], |response| {
+        !response.is_null()
+    });
 }
 
 #[test]

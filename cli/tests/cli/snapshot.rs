@@ -3,7 +3,7 @@
 mod damaged_log;
 #[cfg(feature = "full")]
 mod faults;
-mod unix_habits;
+mod pipes;
 
 use std::fs;
 use std::io::ErrorKind;
@@ -69,13 +69,13 @@ fn serve(data_dir: &str) -> (Process, String) {
 fn a_snapshot_of_a_running_registry_becomes_another_registry() {
     let (registry, held) = registry();
     let history = registry.json(&["history", "catalog"]);
-    let file = registry.beside("registry.snap");
+    let file = registry.temp_path("registry.snap");
     let saved = registry.json(&["snapshot", "save", &file]);
     golden::check_json("snapshot-save.json", &saved);
     let inspected = json(&["snapshot", "inspect", &file]);
     assert_eq!(inspected, saved);
 
-    let data = registry.beside("restored");
+    let data = registry.temp_path("restored");
     let restore = ["snapshot", "restore", &file, "--data-dir", &data];
     let restored = json(&[&restore[..], &["--settle-time", "0s"]].concat());
     golden::check_json("snapshot-restore.json", &restored);
@@ -104,7 +104,7 @@ fn a_snapshot_of_a_running_registry_becomes_another_registry() {
 fn switch_after_the_backup_has_an_alarm_while_the_old_release_still_runs() {
     let mut registry = start_registry();
     let _old = registry.register("catalog", "v2", "old", "127.0.0.1:9002");
-    let file = registry.beside("yesterday.snap");
+    let file = registry.temp_path("yesterday.snap");
     registry.json(&["snapshot", "save", &file]);
 
     let _new = registry.register("catalog", "v9", "new", "127.0.0.1:9009");
@@ -113,7 +113,7 @@ fn switch_after_the_backup_has_an_alarm_while_the_old_release_still_runs() {
     let _later = registry.register("catalog", "v9", "later", "127.0.0.1:9010");
     assert_eq!(registry.stop(1), Some(0));
 
-    let data = registry.beside("restored");
+    let data = registry.temp_path("restored");
     let restored = run(&[
         "snapshot",
         "restore",
@@ -147,7 +147,7 @@ fn switch_after_the_backup_has_an_alarm_while_the_old_release_still_runs() {
     assert_eq!(outdated(&status).unwrap()["severity"], "critical");
     assert_eq!(status["route"]["weights"], json!({"v2": 10_000}));
 
-    registry.print(&["reroute"]);
+    registry.stdout(&["reroute"]);
     let status = registry.json(&["status", "catalog"]);
     assert_eq!(status["route"]["weights"], json!({"v9": 10_000}));
     assert_eq!(outdated(&status), None);
@@ -169,7 +169,7 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
     let old = services.map(|service| register(service, "v41", 9041));
     let _rejected = register("search", "v42", 9042);
     registry.json(&["canary", "search", "v42"]);
-    let file = registry.beside("yesterday.snap");
+    let file = registry.temp_path("yesterday.snap");
     registry.json(&["snapshot", "save", &file]);
     let _new = services.map(|service| register(service, "v43", 9043));
     registry.json(&[
@@ -184,7 +184,7 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
         assert_eq!(held.terminate(), Some(0));
     }
     assert_eq!(registry.stop(1), Some(0));
-    let data = registry.beside("restored");
+    let data = registry.temp_path("restored");
     let restore = ["snapshot", "restore", &file, "--data-dir", &data];
     let restored = run(&[&restore[..], &["--settle-time", "6s"]].concat());
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
@@ -200,8 +200,8 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
     registry.until(&["status", "cart"], Value::is_object);
     let early = registry.run(&["reroute", "--dry-run"]);
     assert_eq!(early.code, Some(3), "{}", early.stderr);
-    let told = "instances are still registering";
-    assert!(early.stderr.contains(told), "{}", early.stderr);
+    let reported = "instances are still registering";
+    assert!(early.stderr.contains(reported), "{}", early.stderr);
 
     for service in services {
         registry.until(&["status", service], |status| {
@@ -211,8 +211,8 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
     }
     let status = registry.run(&["status"]).stdout;
     let words: Vec<&str> = status.split_whitespace().collect();
-    let told = "names a group without a ready instance: cart, catalog, search. To see which groups can replace them: trimtab reroute --dry-run";
-    assert!(words.join(" ").contains(told), "{status}");
+    let reported = "names a group without a ready instance: cart, catalog, search. To see which groups can replace them: trimtab reroute --dry-run";
+    assert!(words.join(" ").contains(reported), "{status}");
 
     let weights = |service: &str| {
         let status = registry.json(&["status", service]);
@@ -232,8 +232,8 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
 
 #[test]
 fn snapshot_commands_print_the_contents_and_the_next_step() {
-    let (registry, _held) = registry();
-    let file = registry.beside("registry.snap");
+    let (registry, _registered) = registry();
+    let file = registry.temp_path("registry.snap");
     let saved = registry.run(&["snapshot", "save", &file]);
     assert_eq!(saved.code, Some(0), "{}", saved.stderr);
     let line = |name: &str| {
@@ -245,7 +245,7 @@ fn snapshot_commands_print_the_contents_and_the_next_step() {
     assert!(line("what").ends_with("running registry, confirmed by a quorum"));
     assert!(line("contents").ends_with("1 service, 2 groups, 2 instances"));
     assert_eq!(run(&["snapshot", "inspect", &file]).stdout, saved.stdout);
-    let data = registry.beside("restored");
+    let data = registry.temp_path("restored");
     let restored = run(&["snapshot", "restore", &file, "--data-dir", &data]);
     assert!(
         restored
@@ -262,14 +262,14 @@ fn data_directory_is_read_only_while_its_replica_is_stopped() {
     let (mut registry, held) = registry();
     let (data, file) = (
         registry.data_dir(1).display().to_string(),
-        registry.beside("survivor.snap"),
+        registry.temp_path("survivor.snap"),
     );
     let save = ["snapshot", "save", &file, "--data-dir", &data];
     for arguments in [&save[..], &["snapshot", "inspect", "--data-dir", &data]] {
-        let refused = run(arguments);
-        assert_eq!(refused.code, Some(1), "{}", refused.stderr);
-        let told = "is in use by another process";
-        assert!(refused.stderr.contains(told), "{}", refused.stderr);
+        let rejected = run(arguments);
+        assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
+        let reported = "is in use by another process";
+        assert!(rejected.stderr.contains(reported), "{}", rejected.stderr);
     }
     assert!(!Path::new(&file).exists());
     drop(held);
@@ -289,7 +289,7 @@ fn data_directory_is_read_only_while_its_replica_is_stopped() {
     }
     assert_eq!(saved["source"], "directory");
 
-    let nowhere = registry.beside("nowhere");
+    let nowhere = registry.temp_path("nowhere");
     let missing = run(&["snapshot", "inspect", "--data-dir", &nowhere]);
     assert_eq!(missing.code, Some(1));
     assert!(
@@ -306,10 +306,10 @@ fn data_directory_is_read_only_while_its_replica_is_stopped() {
 fn data_and_snapshots_are_not_readable_by_other_users() {
     use std::os::unix::fs::PermissionsExt;
     let mode = |path: &str| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    let (mut registry, _held) = registry();
+    let (mut registry, _registered) = registry();
     let (data, file) = (
         registry.data_dir(1).display().to_string(),
-        registry.beside("registry.snap"),
+        registry.temp_path("registry.snap"),
     );
     let files_in = |data: &str| -> Vec<String> {
         let names = names(data).into_iter();
@@ -328,7 +328,7 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
     registry.json(&["snapshot", "save", &file]);
     assert_eq!((mode(&data), mode(&file)), (0o700, 0o600));
     assert!(is_closed(&data));
-    let restored = registry.beside("restored");
+    let restored = registry.temp_path("restored");
     json(&["snapshot", "restore", &file, "--data-dir", &restored]);
     assert_eq!(mode(&restored), 0o700);
     assert!(is_closed(&restored));
@@ -346,20 +346,20 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
 
 #[test]
 fn existing_files_are_overwritten_only_by_force() {
-    let (registry, _held) = registry();
-    let file = registry.beside("registry.snap");
+    let (registry, _registered) = registry();
+    let file = registry.temp_path("registry.snap");
     fs::write(&file, "precious").unwrap();
-    let refused = registry.run(&["snapshot", "save", &file]);
-    assert_eq!(refused.code, Some(1));
-    assert!(refused.stderr.contains("--force"), "{}", refused.stderr);
+    let rejected = registry.run(&["snapshot", "save", &file]);
+    assert_eq!(rejected.code, Some(1));
+    assert!(rejected.stderr.contains("--force"), "{}", rejected.stderr);
     assert_eq!(fs::read(&file).unwrap(), b"precious");
     registry.json(&["snapshot", "save", &file, "--force"]);
 
     let data = registry.data_dir(1).display().to_string();
     let before = names(&data);
-    let refused = run(&["snapshot", "restore", &file, "--data-dir", &data]);
-    assert_eq!(refused.code, Some(1));
-    let told = "is not empty: it has ";
-    assert!(refused.stderr.contains(told), "{}", refused.stderr);
+    let rejected = run(&["snapshot", "restore", &file, "--data-dir", &data]);
+    assert_eq!(rejected.code, Some(1));
+    let reported = "is not empty: it has ";
+    assert!(rejected.stderr.contains(reported), "{}", rejected.stderr);
     assert_eq!(names(&data), before);
 }

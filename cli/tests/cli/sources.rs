@@ -18,10 +18,10 @@ async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source
         ..pod("v2", "b")
     };
     let pods = [pod("v1", "a"), next];
-    let mut refused = async || stream.sync("catalog", &pods).await.unwrap().rejected.len();
-    assert_eq!(refused().await, 1);
+    let mut rejected = async || stream.sync("catalog", &pods).await.unwrap().rejected.len();
+    assert_eq!(rejected().await, 1);
     registry.json(&["source", "allow", "catalog", "prod/next"]);
-    assert_eq!(refused().await, 0);
+    assert_eq!(rejected().await, 0);
     let list = registry.run(&["source", "list"]).stdout;
     assert!(list.contains("prod/next, prod/shop"), "{list}");
 
@@ -31,7 +31,7 @@ async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source
     let command = "kubectl delete deployment/catalog-v1 --namespace shop";
     assert!(done.stderr.contains(command), "{}", done.stderr);
     assert!(!done.stderr.contains("is gone"), "{}", done.stderr);
-    assert_eq!(refused().await, 0);
+    assert_eq!(rejected().await, 0);
     let status = registry.json(&["status", "catalog"]);
     assert_eq!(status["groups"][0]["state"], "retiring");
     assert_eq!(status["instances"][0]["status"], "draining");

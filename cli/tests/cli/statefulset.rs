@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
-use trimtab_tests::process::Done;
+use trimtab_tests::process::CommandOutput;
 use trimtab_tests::proxy::Proxy;
 use trimtab_tests::registry::Registry;
 
@@ -38,7 +38,7 @@ fn lose_volume(registry: &mut Registry, id: u64) -> SocketAddr {
 }
 
 /// Runs `trimtab cluster` until its exit code is `code`. An election may delay that.
-fn cluster(registry: &Registry, code: i32, arguments: &[&str]) -> Done {
+fn cluster(registry: &Registry, code: i32, arguments: &[&str]) -> CommandOutput {
     let arguments = [&["cluster"], arguments, &["--output", "json"]].concat();
     wait_until(&arguments.join(" "), || {
         Some(registry.run_at(&[1, 2], &arguments)).filter(|done| done.code == Some(code))
@@ -71,8 +71,8 @@ fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
     // A removed replica stops. It returns only without its data.
     cluster(&registry, 0, &remove);
     assert_eq!(registry.wait(3).code(), Some(1));
-    let refused = cluster(&registry, 1, &["readmit", "3"]).stderr;
-    assert!(refused.contains("empty data directory"), "{refused}");
+    let rejected = cluster(&registry, 1, &["readmit", "3"]).stderr;
+    assert!(rejected.contains("empty data directory"), "{rejected}");
     lose_volume(&mut registry, 3);
     cluster(&registry, 0, &["readmit", "3"]);
 
@@ -85,23 +85,23 @@ fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
 fn readmit_changes_nothing_unless_the_replica_waits_and_the_others_have_a_quorum() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     for id in ["1", "2", "3"] {
-        let refused = cluster(&registry, 1, &["readmit", id]).stderr;
-        assert!(refused.contains("runs with its data"), "{refused}");
+        let rejected = cluster(&registry, 1, &["readmit", id]).stderr;
+        assert!(rejected.contains("runs with its data"), "{rejected}");
     }
     cluster(&registry, 1, &["readmit", "9"]).assert_error(1, "not_found");
     registry.kill(3);
-    let refused = cluster(&registry, 1, &["readmit", "3"]).stderr;
-    assert!(refused.contains("no replica answers"), "{refused}");
+    let rejected = cluster(&registry, 1, &["readmit", "3"]).stderr;
+    assert!(rejected.contains("no replica answers"), "{rejected}");
     let other = registry.address(2);
-    let refused = cluster(&registry, 1, &["readmit", "3", "--address", &other]).stderr;
-    assert!(refused.contains("not replica 3"), "{refused}");
+    let rejected = cluster(&registry, 1, &["readmit", "3", "--address", &other]).stderr;
+    assert!(rejected.contains("not replica 3"), "{rejected}");
 
     lose_volume(&mut registry, 3);
     registry.kill(2);
     // Replica 1 has noticed that it has no quorum.
     cluster(&registry, 3, &["status"]).assert_error(3, "unavailable");
-    let refused = registry.run_at(&[1], &["cluster", "readmit", "3", "--timeout", "1s"]);
-    assert_ne!(refused.code, Some(0), "{}", refused.stdout);
+    let rejected = registry.run_at(&[1], &["cluster", "readmit", "3", "--timeout", "1s"]);
+    assert_ne!(rejected.code, Some(0), "{}", rejected.stdout);
     registry.launch(2);
     registry.process(2).line();
     assert_eq!(changes(&registry), 0);
@@ -143,7 +143,7 @@ fn connection_to_an_old_address_that_another_replica_has_now_is_replaced() {
     for replica in &replicas {
         replica.line();
     }
-    let until_answers_are_of = |expected: Value| {
+    let wait_for_responses_from = |expected: Value| {
         wait_until(&format!("the answers of {expected}"), || {
             let status = run(&[
                 "cluster",
@@ -154,9 +154,9 @@ fn connection_to_an_old_address_that_another_replica_has_now_is_replaced() {
                 &listen[0],
             ]);
             let status: Value = serde_json::from_str(&status.stdout).ok()?;
-            let answered = status["replicas"].as_array()?.iter();
-            let answered = answered.filter(|replica| replica["reachable"] == true);
-            let ids: Value = answered.map(|replica| replica["id"].clone()).collect();
+            let responded = status["replicas"].as_array()?.iter();
+            let responded = responded.filter(|replica| replica["reachable"] == true);
+            let ids: Value = responded.map(|replica| replica["id"].clone()).collect();
             (ids == expected).then_some(())
         });
     };
@@ -164,8 +164,8 @@ fn connection_to_an_old_address_that_another_replica_has_now_is_replaced() {
     record.set_targets(&[&listen[1]]);
     replicas[2].kill();
     replicas[2] = serve(3);
-    until_answers_are_of(json!([1, 2, 2]));
+    wait_for_responses_from(json!([1, 2, 2]));
     record.set_targets(&[&listen[2]]);
-    until_answers_are_of(json!([1, 2, 3]));
+    wait_for_responses_from(json!([1, 2, 3]));
     assert!(replicas[2].line().contains("ready"));
 }

@@ -20,9 +20,13 @@ fn teardown_with_wait_waits_for_the_quiet_time() {
     registry.json(&["switch", "catalog", "v2", "--wait"]);
 
     let teardown = |flags: &[&str]| registry.run(&[&["teardown", "catalog", "v1"], flags].concat());
-    let refused = teardown(&["--idle-for=10m", "--wait", "--timeout=4s"]);
-    assert_eq!(refused.code, Some(3), "{}", refused.stderr);
-    assert!(refused.stderr.contains("was called"), "{}", refused.stderr);
+    let rejected = teardown(&["--idle-for=10m", "--wait", "--timeout=4s"]);
+    assert_eq!(rejected.code, Some(3), "{}", rejected.stderr);
+    assert!(
+        rejected.stderr.contains("was called"),
+        "{}",
+        rejected.stderr
+    );
     let done = teardown(&["--idle-for=6s", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert!(done.stderr.contains("v1 is gone"), "{}", done.stderr);

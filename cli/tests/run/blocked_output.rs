@@ -29,27 +29,27 @@ fn terminate(child: &Child) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn run_checks_and_stops_its_program_while_stderr_blocks() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (stderr, _reader) = full_socket();
     let mut command = fixture.command(&["--check", "/health"]);
     command.stdout(std::process::Stdio::null()).stderr(stderr);
     let mut child = command.spawn().unwrap();
     let mut program = fixture.control.program().await;
-    program.tell("serve").await;
-    fixture.until_status(InstanceStatus::Ready).await;
-    program.tell("ill").await;
-    fixture.until_status(InstanceStatus::Starting).await;
+    program.send("serve").await;
+    fixture.wait_for_status(InstanceStatus::Ready).await;
+    program.send("ill").await;
+    fixture.wait_for_status(InstanceStatus::Starting).await;
     terminate(&child);
     program.until("signal TERM").await;
-    program.tell("exit 7").await;
+    program.send("exit 7").await;
     let status = timeout(WAIT_TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(7));
-    fixture.until_gone().await;
+    fixture.wait_until_gone().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn register_deregisters_on_sigterm_while_stdout_blocks() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (stdout, _reader) = full_socket();
     let mut command = trimtab();
     command
@@ -58,7 +58,7 @@ async fn register_deregisters_on_sigterm_while_stdout_blocks() {
         .stderr(stdout.try_clone().unwrap())
         .stdout(stdout);
     let mut child = command.spawn().unwrap();
-    fixture.until_status(InstanceStatus::Ready).await;
+    fixture.wait_for_status(InstanceStatus::Ready).await;
     // The command handles signals only after it has received the answer to its registration.
     let status = format!("/proc/{}/status", child.id().unwrap());
     let caught = async || {
@@ -71,5 +71,5 @@ async fn register_deregisters_on_sigterm_while_stdout_blocks() {
     terminate(&child);
     let status = timeout(WAIT_TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(0));
-    fixture.until_gone().await;
+    fixture.wait_until_gone().await;
 }

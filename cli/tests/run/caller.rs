@@ -20,17 +20,17 @@ impl Caller {
 
     /// Waits for a view in which the first instance has this status. `None`: for a view without
     /// instances.
-    pub(crate) async fn until(&mut self, wanted: Option<InstanceStatus>) -> View {
+    pub(crate) async fn until(&mut self, expected: Option<InstanceStatus>) -> View {
         loop {
             let (_, view) = self.0.next_view().await;
             let first = view.instances.first();
-            if first.map(trimtab_proto::v1::Instance::status) == wanted {
+            if first.map(trimtab_proto::v1::Instance::status) == expected {
                 return view;
             }
         }
     }
 
     pub(crate) async fn confirm(&self, revision: u64) {
-        self.0.confirm(SERVICE, revision).await;
+        self.0.ack(SERVICE, revision).await;
     }
 }

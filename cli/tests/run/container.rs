@@ -11,7 +11,7 @@ const UNSHARE: [&str; 4] = ["--pid", "--fork", "--mount-proc", "--kill-child"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn process_1_reaps_orphans_and_is_the_last_to_end() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let mut command = Command::new("unshare");
     command
         .args(UNSHARE)
@@ -23,18 +23,18 @@ async fn process_1_reaps_orphans_and_is_the_last_to_end() {
     let mut program = fixture.control.program().await;
     // Threads use process ids too, so the id can be larger than 2.
     assert!(program.process < 100, "not in a new PID namespace");
-    program.tell("serve").await;
+    program.send("serve").await;
     supervisor.event("registered").await;
     for _ in 0..3 {
-        let left = program.ask("orphan").await;
+        let left = program.request("orphan").await;
         assert!(left.ends_with("exit status: 0"), "{left}");
     }
-    assert_eq!(program.ask("zombies").await, "none");
+    assert_eq!(program.request("zombies").await, "none");
 
     // A signal from outside the namespace reaches the supervisor, which then stops the program.
     supervisor.signal_child(Signal::TERM);
     program.until("signal TERM").await;
-    program.tell("exit 6").await;
-    assert_eq!(supervisor.ended().await, 6);
-    fixture.until_gone().await;
+    program.send("exit 6").await;
+    assert_eq!(supervisor.wait_for_exit().await, 6);
+    fixture.wait_until_gone().await;
 }

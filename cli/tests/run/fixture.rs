@@ -35,11 +35,11 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    pub(crate) async fn open() -> Self {
-        Self::of(Cluster::start(1).await).await
+    pub(crate) async fn new() -> Self {
+        Self::with_cluster(Cluster::start(1).await).await
     }
 
-    pub(crate) async fn of(cluster: Cluster) -> Self {
+    pub(crate) async fn with_cluster(cluster: Cluster) -> Self {
         Self {
             cluster,
             launcher: &[],
@@ -84,7 +84,7 @@ impl Fixture {
     /// As [`Fixture::start`]. Also lets the program serve, and waits until it is registered.
     pub(crate) async fn start_registered(&self, flags: &[&str]) -> (Supervisor, TestProgram) {
         let (mut supervisor, mut program) = self.start(flags).await;
-        program.tell("serve").await;
+        program.send("serve").await;
         supervisor.event("registered").await;
         (supervisor, program)
     }
@@ -99,19 +99,19 @@ impl Fixture {
     }
 
     /// Waits until an instance has this status. Returns the lease of the first instance.
-    pub(crate) async fn until_status(&self, wanted: InstanceStatus) -> u64 {
-        let is_so = |instances: &Vec<InstanceDetail>| {
+    pub(crate) async fn wait_for_status(&self, expected: InstanceStatus) -> u64 {
+        let has_status = |instances: &Vec<InstanceDetail>| {
             instances
                 .iter()
-                .any(|detail| detail.instance().status() == wanted)
+                .any(|detail| detail.instance().status() == expected)
         };
-        let what = format!("{wanted}");
-        let instances = eventually(&what, async || self.instances().await, is_so).await;
+        let what = format!("{expected}");
+        let instances = eventually(&what, async || self.instances().await, has_status).await;
         instances[0].lease
     }
 
     /// Waits until the service has no instance.
-    pub(crate) async fn until_gone(&self) {
+    pub(crate) async fn wait_until_gone(&self) {
         eventually(
             "no instance",
             async || self.instances().await,

@@ -15,22 +15,27 @@ async fn run(arguments: &[&str]) -> (i32, String) {
     (output.status.code().unwrap(), stderr)
 }
 
-const NAMED: [&str; 4] = ["--service", "catalog", "--group", "v1"];
+const NAME_FLAGS: [&str; 4] = ["--service", "catalog", "--group", "v1"];
 
 #[tokio::test]
 async fn an_unreadable_command_line_is_usage() {
     let port = ["--port", "80"];
     for arguments in [
         // No program, or no `--` before it.
-        [&NAMED[..], &port].concat(),
-        [&NAMED[..], &port, &["true"]].concat(),
+        [&NAME_FLAGS[..], &port].concat(),
+        [&NAME_FLAGS[..], &port, &["true"]].concat(),
         // No address, or two addresses.
-        [&NAMED[..], &["--", "true"]].concat(),
-        [&NAMED[..], &port, &["--address", "a:1", "--", "true"]].concat(),
+        [&NAME_FLAGS[..], &["--", "true"]].concat(),
+        [&NAME_FLAGS[..], &port, &["--address", "a:1", "--", "true"]].concat(),
         [&["--service", "catalog"], &port[..], &["--", "true"]].concat(),
-        [&NAMED[..], &port, &["--check-interval", "0s", "--", "true"]].concat(),
         [
-            &NAMED[..],
+            &NAME_FLAGS[..],
+            &port,
+            &["--check-interval", "0s", "--", "true"],
+        ]
+        .concat(),
+        [
+            &NAME_FLAGS[..],
             &port,
             &["--failure-threshold", "0", "--", "true"],
         ]
@@ -43,7 +48,7 @@ async fn an_unreadable_command_line_is_usage() {
 
 #[tokio::test]
 async fn an_invalid_flag_is_named_before_the_program_is_started() {
-    for (flags, said) in [
+    for (flags, output) in [
         ("--port 0", "port 0"),
         ("--address web-1", "--address"),
         ("--port 80 --check ftp://a/", "--check"),
@@ -54,9 +59,9 @@ async fn an_invalid_flag_is_named_before_the_program_is_started() {
     ] {
         let flags: Vec<&str> = flags.split(' ').collect();
         let program = ["--", "sh", "-c", "echo started >&2"];
-        let (code, stderr) = run(&[&NAMED[..], &flags, &program].concat()).await;
+        let (code, stderr) = run(&[&NAME_FLAGS[..], &flags, &program].concat()).await;
         assert_eq!(code, 2, "{stderr}");
-        assert!(stderr.contains(said), "{stderr}");
+        assert!(stderr.contains(output), "{stderr}");
         assert!(!stderr.contains("started"), "{stderr}");
     }
 }
@@ -64,12 +69,13 @@ async fn an_invalid_flag_is_named_before_the_program_is_started() {
 #[tokio::test]
 async fn missing_program_has_the_exit_code_of_a_shell() {
     let address = ["--address", "127.0.0.1:80"];
-    let (code, stderr) = run(&[&NAMED[..], &address, &["--", "no-such-program"]].concat()).await;
+    let (code, stderr) =
+        run(&[&NAME_FLAGS[..], &address, &["--", "no-such-program"]].concat()).await;
     assert_eq!(code, 127, "{stderr}");
     assert!(stderr.contains("no-such-program"), "{stderr}");
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
-    let (code, stderr) = run(&[&NAMED[..], &address, &["--", path]].concat()).await;
+    let (code, stderr) = run(&[&NAME_FLAGS[..], &address, &["--", path]].concat()).await;
     assert_eq!(code, 126, "{stderr}");
     assert!(stderr.contains(path), "{stderr}");
 }
@@ -81,7 +87,7 @@ async fn program_does_not_start_while_another_process_has_its_address() {
         .unwrap();
     let address = other.local_addr().unwrap().to_string();
     let program = ["--address", &address, "--", "sh", "-c", "echo started >&2"];
-    let (code, stderr) = run(&[&NAMED[..], &program].concat()).await;
+    let (code, stderr) = run(&[&NAME_FLAGS[..], &program].concat()).await;
     assert_eq!(code, 126, "{stderr}");
     assert!(stderr.contains("another process"), "{stderr}");
     assert!(!stderr.contains("started\n"), "{stderr}");
@@ -93,7 +99,7 @@ async fn stdin_and_stdout_are_passed_to_the_program() {
     let mut command = trimtab();
     command
         .arg("run")
-        .args(NAMED)
+        .args(NAME_FLAGS)
         .args(["--address", &nowhere, "--endpoints", &nowhere, "--"])
         .args([
             "sh",

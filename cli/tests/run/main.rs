@@ -14,7 +14,7 @@ mod container;
 mod fixture;
 mod flags;
 mod mid_tier;
-mod registry_away;
+mod registry_unavailable;
 mod requests_in_flight;
 mod shutdown;
 mod streams;

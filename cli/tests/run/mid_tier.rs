@@ -31,7 +31,7 @@ struct Shop {
 /// Visitors that call the storefront. Each stops at its first error.
 struct Load {
     requests: Arc<AtomicU64>,
-    visitors: Vec<JoinHandle<()>>,
+    users: Vec<JoinHandle<()>>,
 }
 
 impl Shop {
@@ -44,7 +44,7 @@ impl Shop {
 
         let mut client = Client::builder().endpoints(&registry.endpoints());
         if has_tls {
-            client = client.tls_dir(registry.certificates().of("service/visitor"));
+            client = client.tls_dir(registry.certificates().dir_for("service/visitor"));
         }
         let runtime = Runtime::new().unwrap();
         let http = runtime
@@ -75,7 +75,7 @@ impl Shop {
                 "TRIMTAB_TLS",
                 self.registry
                     .certificates()
-                    .of(&format!("service/{service}")),
+                    .dir_for(&format!("service/{service}")),
             );
         }
 
@@ -86,10 +86,10 @@ impl Shop {
 
     fn trimtab(&self, line: &str) {
         let arguments: Vec<&str> = line.split(' ').chain(["--timeout", "1m"]).collect();
-        self.registry.print(&arguments);
+        self.registry.stdout(&arguments);
     }
 
-    fn until_open(&self) {
+    fn wait_until_ready(&self) {
         wait_until("an item", || {
             self.runtime.block_on(get_item(&self.http)).ok()
         });
@@ -105,13 +105,13 @@ impl Shop {
                 requests.fetch_add(1, Ordering::Relaxed);
             }
         };
-        let visitors = (0..4)
+        let users = (0..4)
             .map(|_| {
                 self.runtime
                     .spawn(visit(self.http.clone(), Arc::clone(&requests)))
             })
             .collect();
-        Load { requests, visitors }
+        Load { requests, users }
     }
 }
 
@@ -120,7 +120,7 @@ impl Load {
         let goal = self.requests.load(Ordering::Relaxed) + 50;
         wait_until("more calls", || {
             assert!(
-                !self.visitors.iter().any(JoinHandle::is_finished),
+                !self.users.iter().any(JoinHandle::is_finished),
                 "a call has failed"
             );
             (self.requests.load(Ordering::Relaxed) >= goal).then_some(())
@@ -135,10 +135,10 @@ async fn get_item(http: &ClientWithMiddleware) -> Result<String, Error> {
     Ok(request.send().await?.error_for_status()?.text().await?)
 }
 
-fn releases_fail_no_call(has_tls: bool) {
+fn assert_deploys_drop_no_requests(has_tls: bool) {
     let mut shop = Shop::start(3, has_tls);
     let _old = SERVICES.map(|service| shop.deploy(service, "v1"));
-    shop.until_open();
+    shop.wait_until_ready();
     let load = shop.start_load();
 
     let new = SERVICES.map(|service| shop.deploy(service, "v2"));
@@ -164,19 +164,19 @@ fn releases_fail_no_call(has_tls: bool) {
 
 #[test]
 fn releases_fail_no_call_without_tls() {
-    releases_fail_no_call(false);
+    assert_deploys_drop_no_requests(false);
 }
 
 #[test]
 fn releases_fail_no_call_with_tls() {
-    releases_fail_no_call(true);
+    assert_deploys_drop_no_requests(true);
 }
 
 #[test]
 fn teardown_ends_an_instance_with_an_endless_stream() {
     let shop = Shop::start(1, false);
     let [_storefront, mut old, _prices] = SERVICES.map(|service| shop.deploy(service, "v1"));
-    shop.until_open();
+    shop.wait_until_ready();
     let request = shop.http.get("http://storefront.trimtab/items/7/units");
     let mut stream = shop.runtime.block_on(request.send()).unwrap();
     assert_eq!(
@@ -219,7 +219,7 @@ fn instance_under_trimtab_run_serves_as_that_command_registers_it() {
             .arg(&address);
         let prices = shop.deploy_with(run, "prices", "v1");
 
-        shop.until_open();
+        shop.wait_until_ready();
         let status = shop.registry.json(&["status", "prices"]);
         assert_eq!(status["instances"].as_array().unwrap().len(), 1, "{status}");
         assert_eq!(prices.terminate(), Some(0));

@@ -14,7 +14,7 @@ use crate::fixture::{Fixture, SERVICE};
 use crate::test_program::STREAM;
 
 /// Begins a request. The registry does not know this caller.
-async fn begin_request(fixture: &Fixture) -> TcpStream {
+async fn start_request(fixture: &Fixture) -> TcpStream {
     let mut stream = TcpStream::connect(&fixture.address).await.unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
     stream
@@ -22,13 +22,13 @@ async fn begin_request(fixture: &Fixture) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stop_signal_waits_for_a_request_of_any_caller() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "10m"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
-    let mut request = begin_request(&fixture).await;
+    let mut request = start_request(&fixture).await;
     supervisor.signal(Signal::TERM);
     supervisor.event("requests_in_flight").await;
-    assert_eq!(program.said().await, [""; 0]);
+    assert_eq!(program.messages().await, [""; 0]);
 
     request.write_all(b"\r\n").await.unwrap();
     let mut response = String::new();
@@ -39,10 +39,10 @@ async fn stop_signal_waits_for_a_request_of_any_caller() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stop_signal_waits_for_a_stream_and_not_for_an_idle_client() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let flags = ["--check", "grpc", "--drain-timeout", "10m"];
     let (mut supervisor, mut program) = fixture.start(&flags).await;
-    program.tell("serve-grpc").await;
+    program.send("serve-grpc").await;
     supervisor.event("registered").await;
     let client = Client::new(&fixture.cluster.endpoints()).unwrap();
     let mut health = HealthClient::new(client.service(SERVICE).connect().await.unwrap());
@@ -54,20 +54,20 @@ async fn stop_signal_waits_for_a_stream_and_not_for_an_idle_client() {
 
     supervisor.signal(Signal::TERM);
     supervisor.event("requests_in_flight").await;
-    program.tell("ill").await;
+    program.send("ill").await;
     let message = stream.message().await.unwrap().unwrap();
     assert_eq!(message.status(), ServingStatus::NotServing);
-    assert_eq!(program.said().await, [""; 0]);
+    assert_eq!(program.messages().await, [""; 0]);
     drop(stream);
     program.until("signal TERM").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_that_does_not_end_is_reported_at_the_drain_timeout() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "3s"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
-    let _request = begin_request(&fixture).await;
+    let _request = start_request(&fixture).await;
     supervisor.signal(Signal::TERM);
     let message = supervisor.event("drain_incomplete").await;
     assert!(message.contains("1 connection"), "{message}");
@@ -76,10 +76,10 @@ async fn request_that_does_not_end_is_reported_at_the_drain_timeout() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stop_signal_waits_for_the_drain_delay() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (supervisor, mut program) = fixture.start_registered(&["--drain-delay", "1s"]).await;
-    let asked = Instant::now();
+    let requested = Instant::now();
     supervisor.signal(Signal::TERM);
     program.until("signal TERM").await;
-    assert!(asked.elapsed() >= Duration::from_secs(1));
+    assert!(requested.elapsed() >= Duration::from_secs(1));
 }

@@ -14,7 +14,7 @@ use crate::supervisor::Supervisor;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn program_is_stopped_after_all_callers_acknowledged() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "10m"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
     let mut caller = Caller::open(&fixture.cluster).await;
@@ -23,23 +23,23 @@ async fn program_is_stopped_after_all_callers_acknowledged() {
 
     supervisor.signal(Signal::TERM);
     let draining = caller.until(Some(Status::Draining)).await;
-    let said = program.said().await;
-    assert!(!said.contains(&"signal TERM".to_owned()), "{said:?}");
+    let output = program.messages().await;
+    assert!(!output.contains(&"signal TERM".to_owned()), "{output:?}");
     caller.confirm(draining.revision).await;
     program.until("signal TERM").await;
     // The program may still answer calls. So the instance stays in the registry until the program
     // has ended.
-    fixture.until_status(InstanceStatus::Draining).await;
-    program.tell("exit 7").await;
+    fixture.wait_for_status(InstanceStatus::Draining).await;
+    program.send("exit 7").await;
     caller.until(None).await;
-    assert_eq!(supervisor.ended().await, 7);
+    assert_eq!(supervisor.wait_for_exit().await, 7);
     let order = ["draining", "drained", "stopping", "exited", "deregistered"];
     assert_eq!(supervisor.events[3..], order);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn caller_without_ack_is_named_and_not_waited_for_after_the_drain_timeout() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "300ms"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
     let mut caller = Caller::open(&fixture.cluster).await;
@@ -49,76 +49,76 @@ async fn caller_without_ack_is_named_and_not_waited_for_after_the_drain_timeout(
     let message = supervisor.event("drain_unacknowledged").await;
     assert!(message.contains(NAME), "{message}");
     program.until("signal TERM").await;
-    program.tell("exit 0").await;
-    assert_eq!(supervisor.ended().await, 0);
+    program.send("exit 0").await;
+    assert_eq!(supervisor.wait_for_exit().await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn program_that_ignores_the_stop_signal_is_killed_with_its_children() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let flags = ["--stop-timeout", "200ms", "--stop-signal", "quit"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
-    let child: i32 = program.ask("beget").await.parse().unwrap();
+    let child: i32 = program.request("beget").await.parse().unwrap();
     supervisor.signal(Signal::TERM);
     program.until("signal QUIT").await;
-    program.died().await;
-    assert_eq!(supervisor.ended().await, 128 + 9);
-    fixture.until_gone().await;
-    until_dead(child).await;
+    program.wait_for_death().await;
+    assert_eq!(supervisor.wait_for_exit().await, 128 + 9);
+    fixture.wait_until_gone().await;
+    wait_until_dead(child).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_below_a_shell_gets_the_stop_signal_and_time_to_end() {
-    let mut fixture = Fixture::open().await;
+    let mut fixture = Fixture::new().await;
     fixture.launcher = &["sh", "-c", "\"$@\"; true", "sh"];
     let flags = ["--stop-timeout", "10m"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
-    let shell: i32 = program.ask("parent").await.parse().unwrap();
+    let shell: i32 = program.request("parent").await.parse().unwrap();
     supervisor.signal(Signal::TERM);
     program.until("signal TERM").await;
     let is_reaped = async || test_kill_process(Pid::from_raw(shell).unwrap()).is_err();
     eventually("the end of the shell", is_reaped, |reaped| *reaped).await;
-    fixture.until_status(InstanceStatus::Draining).await;
-    assert_eq!(program.ask("ping").await, "pong");
-    program.tell("exit 0").await;
-    assert_eq!(supervisor.ended().await, 128 + 15);
+    fixture.wait_for_status(InstanceStatus::Draining).await;
+    assert_eq!(program.request("ping").await, "pong");
+    program.send("exit 0").await;
+    assert_eq!(supervisor.wait_for_exit().await, 128 + 15);
     assert_eq!(supervisor.count("killed"), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crashed_program_is_deregistered_at_once() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (mut supervisor, mut program) = fixture.start_registered(&[]).await;
-    let child: i32 = program.ask("beget").await.parse().unwrap();
+    let child: i32 = program.request("beget").await.parse().unwrap();
     let mut caller = Caller::open(&fixture.cluster).await;
     caller.until(Some(Status::Ready)).await;
     kill_process(Pid::from_raw(program.process).unwrap(), Signal::KILL).unwrap();
     // The lease would expire only after ten minutes.
     caller.until(None).await;
-    assert_eq!(supervisor.ended().await, 128 + 9);
+    assert_eq!(supervisor.wait_for_exit().await, 128 + 9);
     assert_eq!(supervisor.events[3..], ["exited", "deregistered"]);
-    until_dead(child).await;
+    wait_until_dead(child).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exit_code_of_the_program_is_returned() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     for code in [0, 1, 42, 255] {
         let (mut supervisor, mut program) = fixture.start(&[]).await;
-        program.tell(&format!("exit {code}")).await;
-        assert_eq!(supervisor.ended().await, code);
+        program.send(&format!("exit {code}")).await;
+        assert_eq!(supervisor.wait_for_exit().await, code);
         assert_eq!(supervisor.events, ["started", "exited", "deregistered"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_that_is_not_ready_yet_is_asked_to_end_at_once() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (mut supervisor, mut program) = fixture.start(&[]).await;
     supervisor.signal(Signal::TERM);
     program.until("signal TERM").await;
-    program.tell("exit 0").await;
-    assert_eq!(supervisor.ended().await, 0);
+    program.send("exit 0").await;
+    assert_eq!(supervisor.wait_for_exit().await, 0);
     assert_eq!(
         supervisor.events,
         ["started", "stopping", "exited", "deregistered"]
@@ -127,7 +127,7 @@ async fn a_program_that_is_not_ready_yet_is_asked_to_end_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_drain_delay_raises_the_drain_timeout() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (mut supervisor, _program) = fixture.start_registered(&["--drain-delay", "30s"]).await;
     supervisor.signal(Signal::TERM);
     let message = supervisor.event("draining").await;
@@ -135,13 +135,13 @@ async fn long_drain_delay_raises_the_drain_timeout() {
 
     let flags = ["--drain-delay", "30s", "--drain-timeout", "10s"];
     let mut rejected = Supervisor::start(fixture.command(&flags));
-    assert_eq!(rejected.ended().await, 2);
+    assert_eq!(rejected.wait_for_exit().await, 2);
     assert_eq!(rejected.error_reason.as_deref(), Some("invalid_argument"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_signals_are_forwarded_to_the_program() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (supervisor, mut program) = fixture.start_registered(&[]).await;
     let signals = [
         ("HUP", Signal::HUP),
@@ -162,7 +162,7 @@ async fn other_signals_are_forwarded_to_the_program() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     fixture.cluster.register(1, SERVICE, "v0", "old").await;
     let flags = ["--group", "v2"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
@@ -179,8 +179,12 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     let options = ChangeOptions::default();
     operator.teardown(&teardown, &options).await.unwrap();
     program.until("signal TERM").await;
-    program.tell("exit 143").await;
-    assert_eq!(supervisor.ended().await, 0, "no restart after a teardown");
+    program.send("exit 143").await;
+    assert_eq!(
+        supervisor.wait_for_exit().await,
+        0,
+        "no restart after a teardown"
+    );
     let order = ["draining", "drained", "stopping", "exited", "deregistered"];
     assert_eq!(supervisor.events[3..], order);
     assert_eq!(fixture.instances().await.len(), 1, "the instance of v0");
@@ -191,22 +195,22 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     operator.teardown(&teardown, &options).await.unwrap();
     let flags = ["--group", "v2", "--stop-timeout", "100ms"];
     let mut supervisor = Supervisor::start(fixture.command(&flags));
-    assert_eq!(supervisor.ended().await, 1);
+    assert_eq!(supervisor.wait_for_exit().await, 1);
     assert_eq!(supervisor.error_reason.as_deref(), Some("rejected"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_program_does_not_outlive_a_killed_supervisor() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (supervisor, program) = fixture.start_registered(&["--ttl", "3s"]).await;
     supervisor.signal(Signal::KILL);
-    program.died().await;
-    fixture.until_gone().await;
+    program.wait_for_death().await;
+    fixture.wait_until_gone().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn program_gets_its_registration_in_its_environment() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let (_supervisor, mut program) = fixture.start(&["--zone", "eu-1a"]).await;
     for (variable, value) in [
         ("TRIMTAB_SERVICE", SERVICE),
@@ -218,13 +222,13 @@ async fn program_gets_its_registration_in_its_environment() {
         ("TRIMTAB_SERVES_TLS", "false"),
         ("TRIMTAB_ENDPOINTS", &fixture.cluster.endpoints()),
     ] {
-        assert_eq!(program.ask(&format!("env {variable}")).await, value);
+        assert_eq!(program.request(&format!("env {variable}")).await, value);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn address_is_the_id_unless_another_one_is_given() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let mut command: Command = crate::supervisor::trimtab();
     let (variable, value) = fixture.control.environment();
     command
@@ -235,14 +239,14 @@ async fn address_is_the_id_unless_another_one_is_given() {
         .env(variable, value);
     let mut supervisor = Supervisor::start(command);
     let mut program = fixture.control.program().await;
-    let id = program.ask("env TRIMTAB_INSTANCE_ID").await;
+    let id = program.request("env TRIMTAB_INSTANCE_ID").await;
     assert_eq!(id, fixture.address);
-    program.tell("serve").await;
+    program.send("serve").await;
     supervisor.event("registered").await;
     assert_eq!(fixture.instances().await[0].instance().id, id);
 }
 
-async fn until_dead(process: i32) {
+async fn wait_until_dead(process: i32) {
     let process = Pid::from_raw(process).unwrap();
     let is_dead = || {
         // The process is a zombie until its new parent reaps it.

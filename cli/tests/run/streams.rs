@@ -15,19 +15,19 @@ use crate::supervisor::{Supervisor, trimtab};
 use crate::test_program::{STREAM, TestProgram};
 
 /// A release without weight, and an open stream from a caller to it.
-struct Scene {
+struct StreamFixture {
     fixture: Fixture,
     supervisor: Supervisor,
     program: TestProgram,
     stream: Option<Streaming<HealthCheckResponse>>,
 }
 
-impl Scene {
-    async fn open() -> Self {
-        let fixture = Fixture::open().await;
+impl StreamFixture {
+    async fn new() -> Self {
+        let fixture = Fixture::new().await;
         let flags = ["--check", "grpc", "--drain-timeout", "1s"];
         let (mut supervisor, mut program) = fixture.start(&flags).await;
-        program.tell("serve-grpc").await;
+        program.send("serve-grpc").await;
         supervisor.event("registered").await;
         let client = Client::builder().name("chat");
         let client = client
@@ -39,17 +39,21 @@ impl Scene {
             service: STREAM.to_owned(),
         };
         let stream = HealthClient::new(balancer).watch(request).await.unwrap();
-        let mut scene = Self {
+        let mut streams = Self {
             stream: Some(stream.into_inner()),
             fixture,
             supervisor,
             program,
         };
-        assert_eq!(scene.next_message().await, ServingStatus::Serving);
-        scene.fixture.cluster.register(1, SERVICE, "v2", "b").await;
-        let (code, _) = scene.command(&["switch", SERVICE, "v2", "--wait"]).await;
+        assert_eq!(streams.next_message().await, ServingStatus::Serving);
+        streams
+            .fixture
+            .cluster
+            .register(1, SERVICE, "v2", "b")
+            .await;
+        let (code, _) = streams.command(&["switch", SERVICE, "v2", "--wait"]).await;
         assert_eq!(code, Some(0));
-        scene
+        streams
     }
 
     async fn next_message(&mut self) -> ServingStatus {
@@ -77,51 +81,51 @@ impl Scene {
     }
 
     /// Waits until the program gets SIGTERM, and ends it. Then only the instance of v2 remains.
-    async fn ends(mut self) {
+    async fn assert_exits(mut self) {
         self.program.until("signal TERM").await;
-        self.program.tell("exit 0").await;
-        assert_eq!(self.supervisor.ended().await, 0);
+        self.program.send("exit 0").await;
+        assert_eq!(self.supervisor.wait_for_exit().await, 0);
         assert_eq!(self.fixture.instances().await.len(), 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn teardown_gives_open_stream_time_to_end() {
-    let mut scene = Scene::open().await;
-    let (code, told) = scene.tear_down(&["--idle-for", "0s"]).await;
-    assert_eq!(code, Some(3), "{told}");
+    let mut streams = StreamFixture::new().await;
+    let (code, reported) = streams.tear_down(&["--idle-for", "0s"]).await;
+    assert_eq!(code, Some(3), "{reported}");
     let reason = "1 call in flight from 1 caller: \"chat\" (1)";
-    assert!(told.contains(reason), "{told}");
-    assert!(told.contains("--end-streams-after"), "{told}");
+    assert!(reported.contains(reason), "{reported}");
+    assert!(reported.contains("--end-streams-after"), "{reported}");
 
-    let (code, told) = scene.tear_down(&["--end-streams-after", "10m"]).await;
-    assert_eq!(code, Some(0), "{told}");
-    assert!(told.contains(reason), "{told}");
+    let (code, reported) = streams.tear_down(&["--end-streams-after", "10m"]).await;
+    assert_eq!(code, Some(0), "{reported}");
+    assert!(reported.contains(reason), "{reported}");
     // After these seconds, the registry has counted the calls in flight again.
     let limit = Duration::from_secs(597);
     let group = eventually(
         "a time limit below 597 s",
-        async || scene.group().await,
+        async || streams.group().await,
         |group| group.streams_end_within().is_some_and(|left| left < limit),
     )
     .await;
     assert_eq!((group.state(), group.in_flight), (GroupState::Retiring, 1));
-    scene.program.tell("ill").await;
-    assert_eq!(scene.next_message().await, ServingStatus::NotServing);
-    assert_eq!(scene.program.said().await, Vec::<String>::new());
+    streams.program.send("ill").await;
+    assert_eq!(streams.next_message().await, ServingStatus::NotServing);
+    assert_eq!(streams.program.messages().await, Vec::<String>::new());
 
-    scene.stream = None;
-    scene.ends().await;
+    streams.stream = None;
+    streams.assert_exits().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn program_is_asked_to_end_when_time_of_open_stream_is_over() {
-    let mut scene = Scene::open().await;
-    let (code, told) = scene.tear_down(&["--end-streams-after", "10m"]).await;
-    assert_eq!(code, Some(0), "{told}");
-    let (code, told) = scene.tear_down(&["--end-streams-after", "100ms"]).await;
-    assert_eq!(code, Some(0), "{told}");
-    scene.program.tell("ill").await;
-    assert_eq!(scene.next_message().await, ServingStatus::NotServing);
-    scene.ends().await;
+    let mut streams = StreamFixture::new().await;
+    let (code, reported) = streams.tear_down(&["--end-streams-after", "10m"]).await;
+    assert_eq!(code, Some(0), "{reported}");
+    let (code, reported) = streams.tear_down(&["--end-streams-after", "100ms"]).await;
+    assert_eq!(code, Some(0), "{reported}");
+    streams.program.send("ill").await;
+    assert_eq!(streams.next_message().await, ServingStatus::NotServing);
+    streams.assert_exits().await;
 }

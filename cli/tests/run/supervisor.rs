@@ -60,16 +60,16 @@ impl Supervisor {
     }
 
     fn take(&mut self, line: &str) -> Option<(String, String)> {
-        let told: Value = serde_json::from_str(line).ok()?;
-        if let Some(reason) = told["error"]["reason"].as_str() {
+        let reported: Value = serde_json::from_str(line).ok()?;
+        if let Some(reason) = reported["error"]["reason"].as_str() {
             self.error_reason = Some(reason.to_owned());
         }
-        let event = told["event"].as_str()?.to_owned();
+        let event = reported["event"].as_str()?.to_owned();
         // Whether and when these events come depends on the timing of the checks.
         if !["announced", "requests_in_flight"].contains(&event.as_str()) {
             self.events.push(event.clone());
         }
-        Some((event, told["message"].as_str()?.to_owned()))
+        Some((event, reported["message"].as_str()?.to_owned()))
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -89,7 +89,7 @@ impl Supervisor {
     }
 
     /// Waits until the process ends, and returns its exit code.
-    pub(crate) async fn ended(&mut self) -> i32 {
+    pub(crate) async fn wait_for_exit(&mut self) -> i32 {
         let wait = timeout(WAIT_TIMEOUT, async {
             while let Ok(Some(line)) = self.lines.next_line().await {
                 self.take(&line);

@@ -34,8 +34,8 @@ pub(crate) const STREAM: &str = "stream";
 
 /// The command line of a test program.
 pub(crate) fn command() -> Vec<String> {
-    let myself = env::current_exe().unwrap();
-    let mut command = vec![myself.to_str().unwrap().to_owned()];
+    let current_exe = env::current_exe().unwrap();
+    let mut command = vec![current_exe.to_str().unwrap().to_owned()];
     let arguments = ["--exact", "test_program::play", "--ignored", "--nocapture"];
     command.extend(arguments.map(str::to_owned));
     command
@@ -87,39 +87,39 @@ impl TestProgram {
         line.expect("a line").unwrap().expect("a connection")
     }
 
-    /// Waits until the program sends the line `wanted`. Skips other lines.
-    pub(crate) async fn until(&mut self, wanted: &str) {
-        let said = async { while self.line().await != wanted {} };
-        let said = timeout(WAIT_TIMEOUT, said).await;
-        said.unwrap_or_else(|_| panic!("no line {wanted:?} from the test program"));
+    /// Waits until the program sends the line `expected`. Skips other lines.
+    pub(crate) async fn until(&mut self, expected: &str) {
+        let output = async { while self.line().await != expected {} };
+        let output = timeout(WAIT_TIMEOUT, output).await;
+        output.unwrap_or_else(|_| panic!("no line {expected:?} from the test program"));
     }
 
-    pub(crate) async fn tell(&mut self, order: &str) {
-        let line = format!("{order}\n");
+    pub(crate) async fn send(&mut self, instruction: &str) {
+        let line = format!("{instruction}\n");
         self.writer.write_all(line.as_bytes()).await.unwrap();
     }
 
     /// Sends an order, and returns the next line from the program.
-    pub(crate) async fn ask(&mut self, order: &str) -> String {
-        self.tell(order).await;
+    pub(crate) async fn request(&mut self, instruction: &str) -> String {
+        self.send(instruction).await;
         self.line().await
     }
 
     /// Returns the lines that the program has sent until now. Waits for the answer to a ping, so no
     /// line is missing.
-    pub(crate) async fn said(&mut self) -> Vec<String> {
-        self.tell("ping").await;
-        let mut said = Vec::new();
+    pub(crate) async fn messages(&mut self) -> Vec<String> {
+        self.send("ping").await;
+        let mut output = Vec::new();
         loop {
             match self.line().await {
-                line if line == "pong" => return said,
-                line => said.push(line),
+                line if line == "pong" => return output,
+                line => output.push(line),
             }
         }
     }
 
     /// Waits until the program has ended.
-    pub(crate) async fn died(mut self) {
+    pub(crate) async fn wait_for_death(mut self) {
         let end = async { while let Ok(Some(_)) = self.lines.next_line().await {} };
         timeout(WAIT_TIMEOUT, end)
             .await
@@ -139,11 +139,11 @@ fn play() {
         .worker_threads(1)
         .enable_all()
         .build();
-    runtime.unwrap().block_on(perform(&control));
+    runtime.unwrap().block_on(run_child(&control));
 }
 
-async fn perform(control: &str) {
-    let (said, mut to_say) = mpsc::unbounded_channel::<String>();
+async fn run_child(control: &str) {
+    let (output, mut to_say) = mpsc::unbounded_channel::<String>();
     let signals = [
         ("TERM", SignalKind::terminate()),
         ("INT", SignalKind::interrupt()),
@@ -157,27 +157,28 @@ async fn perform(control: &str) {
         ("40", SignalKind::from_raw(40)),
     ];
     for (name, kind) in signals {
-        let (mut signals, said) = (signal(kind).unwrap(), said.clone());
+        let (mut signals, output) = (signal(kind).unwrap(), output.clone());
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
-                let _ = said.send(format!("signal {name}"));
+                let _ = output.send(format!("signal {name}"));
             }
         });
     }
     let stream = TcpStream::connect(control).await.unwrap();
     let (reader, mut writer) = stream.into_split();
-    let mut orders = BufReader::new(reader).lines();
-    said.send(format!("started {}", std::process::id()))
+    let mut instructions = BufReader::new(reader).lines();
+    output
+        .send(format!("started {}", std::process::id()))
         .unwrap();
-    let is_well = Arc::new(AtomicBool::new(true));
+    let is_healthy = Arc::new(AtomicBool::new(true));
     loop {
         tokio::select! {
             biased;
             Some(line) = to_say.recv() => {
                 writer.write_all(format!("{line}\n").as_bytes()).await.unwrap();
             }
-            order = orders.next_line() => match order {
-                Ok(Some(order)) => obey(&order, &is_well, &said).await,
+            instruction = instructions.next_line() => match instruction {
+                Ok(Some(instruction)) => handle_command(&instruction, &is_healthy, &output).await,
                 // The test has ended.
                 _ => std::process::exit(0),
             }
@@ -185,43 +186,47 @@ async fn perform(control: &str) {
     }
 }
 
-async fn obey(order: &str, is_well: &Arc<AtomicBool>, said: &mpsc::UnboundedSender<String>) {
-    let (verb, rest) = order.split_once(' ').unwrap_or((order, ""));
+async fn handle_command(
+    instruction: &str,
+    is_healthy: &Arc<AtomicBool>,
+    output: &mpsc::UnboundedSender<String>,
+) {
+    let (verb, rest) = instruction.split_once(' ').unwrap_or((instruction, ""));
     match verb {
-        "ping" => said.send("pong".into()).unwrap(),
-        "serve" => serve(None, Arc::clone(is_well), said.clone()).await,
+        "ping" => output.send("pong".into()).unwrap(),
+        "serve" => serve(None, Arc::clone(is_healthy), output.clone()).await,
         // The program uses the certificate files of this directory.
         "serve-tls" => {
             let credentials = Credentials::load(Path::new(rest), GRACE_MAX).unwrap();
-            serve(Some(credentials), Arc::clone(is_well), said.clone()).await;
+            serve(Some(credentials), Arc::clone(is_healthy), output.clone()).await;
         }
-        "parent" => said
+        "parent" => output
             .send(std::os::unix::process::parent_id().to_string())
             .unwrap(),
-        "serve-grpc" => serve_grpc(Arc::clone(is_well)).await,
-        "well" => is_well.store(true, Ordering::SeqCst),
-        "ill" => is_well.store(false, Ordering::SeqCst),
+        "serve-grpc" => serve_grpc(Arc::clone(is_healthy)).await,
+        "well" => is_healthy.store(true, Ordering::SeqCst),
+        "ill" => is_healthy.store(false, Ordering::SeqCst),
         "exit" => std::process::exit(rest.parse().unwrap()),
         "env" => {
             let value = env::var(rest).unwrap_or_else(|_| "(unset)".into());
-            said.send(value).unwrap();
+            output.send(value).unwrap();
         }
         // The child is in the same process group. It does not end with this program.
         "beget" => {
             let mut child = Command::new("sleep").arg("600").spawn().unwrap();
-            said.send(child.id().to_string()).unwrap();
+            output.send(child.id().to_string()).unwrap();
             std::thread::spawn(move || child.wait());
         }
         "orphan" => {
             let script = "sleep 0 & exec true";
             let status = Command::new("sh").args(["-c", script]).status().unwrap();
-            said.send(format!("left an orphan: {status}")).unwrap();
+            output.send(format!("left an orphan: {status}")).unwrap();
         }
         "zombies" => {
-            while zombies_of_process_1() > 0 {
+            while count_init_zombies() > 0 {
                 sleep(Duration::from_millis(10)).await;
             }
-            said.send("none".into()).unwrap();
+            output.send("none".into()).unwrap();
         }
         other => panic!("unknown order {other:?}"),
     }
@@ -230,8 +235,8 @@ async fn obey(order: &str, is_well: &Arc<AtomicBool>, said: &mpsc::UnboundedSend
 /// Serves HTTP, or HTTPS with `credentials`.
 async fn serve(
     credentials: Option<Credentials>,
-    is_well: Arc<AtomicBool>,
-    said: mpsc::UnboundedSender<String>,
+    is_healthy: Arc<AtomicBool>,
+    output: mpsc::UnboundedSender<String>,
 ) {
     let listener = listen().await;
     let options = AcceptOptions {
@@ -241,25 +246,26 @@ async fn serve(
     };
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (credentials, is_well, said) = (credentials.clone(), is_well.clone(), said.clone());
+            let (credentials, is_healthy, output) =
+                (credentials.clone(), is_healthy.clone(), output.clone());
             tokio::spawn(async move {
                 let Some(credentials) = credentials else {
-                    return answer(stream, &is_well, &said).await;
+                    return respond(stream, &is_healthy, &output).await;
                 };
                 if let Ok((stream, _)) = accept(stream, &credentials, options).await {
-                    answer(stream, &is_well, &said).await;
+                    respond(stream, &is_healthy, &output).await;
                 }
             });
         }
     });
 }
 
-/// Answers one request, and reports it as `asked`. The status is 503 between the orders `ill` and
+/// Answers one request, and reports it as `requested`. The status is 503 between the orders `ill` and
 /// `well`, otherwise 200.
-async fn answer(
+async fn respond(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    is_well: &AtomicBool,
-    said: &mpsc::UnboundedSender<String>,
+    is_healthy: &AtomicBool,
+    output: &mpsc::UnboundedSender<String>,
 ) {
     let mut seen = Vec::new();
     while !seen.ends_with(b"\r\n\r\n") {
@@ -269,23 +275,23 @@ async fn answer(
             Err(_) => return,
         }
     }
-    let answer = if is_well.load(Ordering::SeqCst) {
+    let response = if is_healthy.load(Ordering::SeqCst) {
         "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
     } else {
         "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"
     };
-    let _ = stream.write_all(answer.as_bytes()).await;
+    let _ = stream.write_all(response.as_bytes()).await;
     let _ = stream.shutdown().await;
-    let _ = said.send("asked".into());
+    let _ = output.send("asked".into());
 }
 
 /// Serves gRPC health checks. [`STREAM`] is SERVING until the first order `ill`.
-async fn serve_grpc(is_well: Arc<AtomicBool>) {
+async fn serve_grpc(is_healthy: Arc<AtomicBool>) {
     let (reporter, service) = tonic_health::server::health_reporter();
     let serving = tonic_health::ServingStatus::Serving;
     reporter.set_service_status(STREAM, serving).await;
     tokio::spawn(async move {
-        while is_well.load(Ordering::SeqCst) {
+        while is_healthy.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(10)).await;
         }
         let not_serving = tonic_health::ServingStatus::NotServing;
@@ -301,7 +307,7 @@ async fn listen() -> TcpListener {
     TcpListener::bind(address).await.unwrap()
 }
 
-fn zombies_of_process_1() -> usize {
+fn count_init_zombies() -> usize {
     let processes = std::fs::read_dir("/proc").unwrap();
     let stats = processes.filter_map(|entry| {
         let path = entry.ok()?.path().join("stat");

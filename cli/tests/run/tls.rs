@@ -17,8 +17,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Starts `trimtab run --serves-tls` with a valid certificate of the service.
 async fn start(flags: &[&str]) -> (Fixture, Supervisor, TestProgram) {
-    let fixture = Fixture::of(Cluster::start_secure(1).await).await;
-    let directory = fixture.cluster.certificates().of(ROLE);
+    let fixture = Fixture::with_cluster(Cluster::start_secure(1).await).await;
+    let directory = fixture.cluster.certificates().dir_for(ROLE);
     let tls = ["--serves-tls", "--tls", directory.to_str().unwrap()];
     let (supervisor, program) = fixture.start(&[&tls, flags].concat()).await;
     (fixture, supervisor, program)
@@ -30,7 +30,7 @@ async fn cluster_status(cluster: &Cluster) -> String {
     command.args(["cluster", "status", "--endpoints", &cluster.endpoints()]);
     command
         .arg("--tls")
-        .arg(cluster.certificates().of("reader"));
+        .arg(cluster.certificates().dir_for("reader"));
     let done = command.output().await.unwrap();
     String::from_utf8([done.stdout, done.stderr].concat()).unwrap()
 }
@@ -44,9 +44,9 @@ async fn alarm_lasts_until_the_program_serves_the_new_certificate() {
     let loaded = loaded.path();
     certificates.issue(ROLE, SystemTime::now() - 9 * HOUR, 10 * HOUR, loaded);
     program
-        .tell(&format!("serve-tls {}", loaded.display()))
+        .send(&format!("serve-tls {}", loaded.display()))
         .await;
-    fixture.until_status(InstanceStatus::Ready).await;
+    fixture.wait_for_status(InstanceStatus::Ready).await;
     let status = async || cluster_status(&fixture.cluster).await;
     let alarm = "instance catalog/a serves a certificate that ends";
     eventually("the alarm", &status, |text| text.contains(alarm)).await;
@@ -65,11 +65,11 @@ async fn program_with_a_certificate_that_callers_refuse_gets_no_calls() {
     let loaded = loaded.path();
     certificates.issue(ROLE, SystemTime::now(), HOUR, loaded);
     program
-        .tell(&format!("serve-tls {}", loaded.display()))
+        .send(&format!("serve-tls {}", loaded.display()))
         .await;
     supervisor.event("registered").await;
     certificates.issue("service/billing", SystemTime::now(), HOUR, loaded);
-    fixture.until_status(InstanceStatus::Starting).await;
+    fixture.wait_for_status(InstanceStatus::Starting).await;
     let message = supervisor.event("unready").await;
     assert!(message.contains("service/billing"), "{message}");
 }
@@ -77,31 +77,31 @@ async fn program_with_a_certificate_that_callers_refuse_gets_no_calls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_https_server_gets_no_calls() {
     let (fixture, mut supervisor, mut program) = start(&["--check", "/health"]).await;
-    let directory = fixture.cluster.certificates().of(ROLE);
+    let directory = fixture.cluster.certificates().dir_for(ROLE);
     program
-        .tell(&format!("serve-tls {}", directory.display()))
+        .send(&format!("serve-tls {}", directory.display()))
         .await;
     program.until("asked").await;
     supervisor.event("registered").await;
     let process = Pid::from_raw(program.process).unwrap();
     kill_process(process, Signal::STOP).unwrap();
-    fixture.until_status(InstanceStatus::Starting).await;
+    fixture.wait_for_status(InstanceStatus::Starting).await;
     kill_process(process, Signal::CONT).unwrap();
-    fixture.until_status(InstanceStatus::Ready).await;
+    fixture.wait_for_status(InstanceStatus::Ready).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn https_check_without_serves_tls_accepts_any_certificate() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::new().await;
     let check = format!("https://{}/health", fixture.address);
     let (mut supervisor, mut program) = fixture.start(&["--check", &check]).await;
     let certificates = Certificates::default();
-    let directory = certificates.of(ROLE);
+    let directory = certificates.dir_for(ROLE);
     program
-        .tell(&format!("serve-tls {}", directory.display()))
+        .send(&format!("serve-tls {}", directory.display()))
         .await;
     supervisor.event("registered").await;
-    program.tell("ill").await;
+    program.send("ill").await;
     let message = supervisor.event("unready").await;
     assert!(message.contains("answered 503"), "{message}");
 }

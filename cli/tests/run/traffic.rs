@@ -24,8 +24,8 @@ const RELEASES: usize = 4;
 /// Callers that each make one call after another. The client must not retry a call that an instance
 /// has received.
 struct Traffic {
-    answered: Vec<Arc<AtomicU64>>,
-    is_over: Arc<AtomicBool>,
+    completed: Vec<Arc<AtomicU64>>,
+    is_done: Arc<AtomicBool>,
     callers: Vec<JoinHandle<Vec<String>>>,
 }
 
@@ -33,34 +33,34 @@ impl Traffic {
     async fn begin(endpoints: &str) -> Self {
         let client = Client::new(endpoints).unwrap();
         let balancer = client.service(SERVICE).connect().await.unwrap();
-        let is_over = Arc::new(AtomicBool::new(false));
-        let answered: Vec<Arc<AtomicU64>> = (0..CALLERS).map(|_| Arc::default()).collect();
-        let callers = answered.iter().map(|answered| {
-            let (answered, is_over) = (Arc::clone(answered), Arc::clone(&is_over));
-            tokio::spawn(call(balancer.clone(), answered, is_over))
+        let is_done = Arc::new(AtomicBool::new(false));
+        let completed: Vec<Arc<AtomicU64>> = (0..CALLERS).map(|_| Arc::default()).collect();
+        let callers = completed.iter().map(|completed| {
+            let (completed, is_done) = (Arc::clone(completed), Arc::clone(&is_done));
+            tokio::spawn(call(balancer.clone(), completed, is_done))
         });
         Self {
             callers: callers.collect(),
-            answered,
-            is_over,
+            completed,
+            is_done,
         }
     }
 
     /// Waits until the calls that are in flight now have ended.
     async fn await_requests_in_flight(&self) {
         let counts = || {
-            self.answered
+            self.completed
                 .iter()
                 .map(|count| count.load(Ordering::SeqCst))
         };
         let before: Vec<u64> = counts().collect();
-        let are_over = || counts().zip(&before).all(|(now, before)| now > before + 1);
-        eventually("more calls", async || are_over(), |over| *over).await;
+        let are_complete = || counts().zip(&before).all(|(now, before)| now > before + 1);
+        eventually("more calls", async || are_complete(), |over| *over).await;
     }
 
     /// Stops the callers, and returns the errors of the failed calls.
     async fn end(self) -> Vec<String> {
-        self.is_over.store(true, Ordering::SeqCst);
+        self.is_done.store(true, Ordering::SeqCst);
         let mut failures = Vec::new();
         for caller in self.callers {
             failures.extend(caller.await.unwrap());
@@ -71,17 +71,17 @@ impl Traffic {
 
 async fn call(
     balancer: Balancer,
-    answered: Arc<AtomicU64>,
-    is_over: Arc<AtomicBool>,
+    completed: Arc<AtomicU64>,
+    is_done: Arc<AtomicBool>,
 ) -> Vec<String> {
     let mut client = HealthClient::new(balancer);
     let mut failures = Vec::new();
-    while !is_over.load(Ordering::SeqCst) {
+    while !is_done.load(Ordering::SeqCst) {
         match client.check(HealthCheckRequest::default()).await {
-            Ok(_) => answered.fetch_add(1, Ordering::SeqCst),
+            Ok(_) => completed.fetch_add(1, Ordering::SeqCst),
             Err(status) => {
                 failures.push(status.to_string());
-                answered.fetch_add(1, Ordering::SeqCst)
+                completed.fetch_add(1, Ordering::SeqCst)
             }
         };
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -102,15 +102,15 @@ async fn start(fixture: &Fixture, id: usize, group: &str) -> (Supervisor, TestPr
         group,
     ];
     let (mut supervisor, mut program) = fixture.start(&flags).await;
-    program.tell("serve-grpc").await;
+    program.send("serve-grpc").await;
     supervisor.event("registered").await;
     (supervisor, program)
 }
 
 /// Makes a rolling update under load, and checks that no call fails. `group_of` returns the group
 /// of each program.
-async fn replace_one_by_one(group_of: impl Fn(usize) -> String) -> Fixture {
-    let fixture = Fixture::open().await;
+async fn rolling_replace(group_of: impl Fn(usize) -> String) -> Fixture {
+    let fixture = Fixture::new().await;
     let (mut old, mut old_program) = start(&fixture, 0, &group_of(0)).await;
     let traffic = Traffic::begin(&fixture.cluster.endpoints()).await;
     for id in 1..=RELEASES {
@@ -120,8 +120,8 @@ async fn replace_one_by_one(group_of: impl Fn(usize) -> String) -> Fixture {
         old_program.until("signal TERM").await;
         // Like a real server, the program answers its open calls before it ends.
         traffic.await_requests_in_flight().await;
-        old_program.tell("exit 0").await;
-        assert_eq!(old.ended().await, 0);
+        old_program.send("exit 0").await;
+        assert_eq!(old.wait_for_exit().await, 0);
         assert_eq!(old.count("drained"), 1, "{:?}", old.events);
         (old, old_program) = (new, new_program);
     }
@@ -134,12 +134,12 @@ async fn replace_one_by_one(group_of: impl Fn(usize) -> String) -> Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_while_programs_are_replaced_one_by_one() {
-    replace_one_by_one(|_| "v1".to_owned()).await;
+    rolling_replace(|_| "v1".to_owned()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_when_each_replacement_is_a_group_of_its_own() {
-    let fixture = replace_one_by_one(|id| format!("v{id}")).await;
+    let fixture = rolling_replace(|id| format!("v{id}")).await;
     let route = fixture.cluster.operator().route(SERVICE).await.unwrap();
     assert_eq!(
         route.route().weights_by_group(),

@@ -12,33 +12,33 @@ use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
 /// A replica sends the state at least once a second. After this time without a message, another
 /// replica is used.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause before a broken stream is opened again.
-const REOPEN_PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Reports how many callers have acknowledged a revision. Fails over to other replicas.
 #[derive(Debug)]
 pub struct Acks {
     cluster: Replicas,
-    deadline: Duration,
+    timeout: Duration,
     request: wire::AcksRequest,
-    answers: Option<(Streaming<wire::AcksResponse>, ConnectionId)>,
+    responses: Option<(Streaming<wire::AcksResponse>, ConnectionId)>,
     complete: bool,
 }
 
 impl Acks {
     pub(crate) fn new(
         cluster: Replicas,
-        deadline: Duration,
+        timeout: Duration,
         services: Vec<String>,
         revision: u64,
     ) -> Self {
         Self {
             cluster,
-            deadline,
+            timeout,
             request: wire::AcksRequest { services, revision },
-            answers: None,
+            responses: None,
             complete: false,
         }
     }
@@ -47,7 +47,7 @@ impl Acks {
     /// `None` after all callers have acknowledged the revision.
     ///
     /// # Errors
-    /// The errors of [`AdminClient`](crate::AdminClient). [`Error::Deadline`]: no replica answered
+    /// The errors of [`AdminClient`](crate::AdminClient). [`Error::DeadlineExceeded`]: no replica answered
     /// before the deadline. It may be called again after an error.
     pub async fn next(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
         if self.complete {
@@ -60,34 +60,34 @@ impl Acks {
                 self.complete = progress.complete;
                 return Ok(Some(progress));
             }
-            if started.elapsed() >= self.deadline {
-                return Err(Error::Deadline {
+            if started.elapsed() >= self.timeout {
+                return Err(Error::DeadlineExceeded {
                     waiting_for: format!("the acks of revision {}", self.request.revision),
-                    after: self.deadline,
+                    after: self.timeout,
                 });
             }
-            sleep(REOPEN_PAUSE).await;
+            sleep(RECONNECT_BACKOFF).await;
         }
     }
 
     /// Returns the next message, or `None` if the stream broke.
     async fn receive(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
-        let (mut answers, connection) = match self.answers.take() {
-            Some(answers) => answers,
+        let (mut responses, connection) = match self.responses.take() {
+            Some(responses) => responses,
             None => self.open().await?,
         };
 
-        match timeout(SILENCE_MAX, answers.message()).await {
-            Ok(Ok(Some(answer))) => {
-                self.answers = Some((answers, connection));
-                return Ok(Some(answer));
+        match timeout(IDLE_TIMEOUT, responses.message()).await {
+            Ok(Ok(Some(response))) => {
+                self.responses = Some((responses, connection));
+                return Ok(Some(response));
             }
             Ok(Err(status)) => {
                 // These errors are about the request, so another replica would return them too.
                 let error = Error::from_status("Acks", status);
                 if matches!(
                     error,
-                    Error::Invalid(_) | Error::NotFound(_) | Error::Refused(_)
+                    Error::Invalid(_) | Error::NotFound(_) | Error::Rejected(_)
                 ) {
                     return Err(error);
                 }
@@ -101,7 +101,7 @@ impl Acks {
 
     async fn open(&self) -> Result<(Streaming<wire::AcksResponse>, ConnectionId), Error> {
         self.cluster
-            .open("Acks", Retry::ReadOnly, self.deadline, |channel| {
+            .open("Acks", Retry::ReadOnly, self.timeout, |channel| {
                 let request = self.request.clone();
                 async move { routing(channel).acks(request).await }
             })

@@ -16,10 +16,10 @@ use crate::snapshot::{self, SnapshotDownload};
 use crate::stubs::{cluster, discovery, routing};
 use crate::watch::ServiceWatch;
 use trimtab_client::Error;
-use trimtab_client::registry::{DEFAULT_DEADLINE, ReplicaChannel, Replicas, Retry};
+use trimtab_client::registry::{DEFAULT_TIMEOUT, ReplicaChannel, Replicas, Retry};
 
 /// The maximum page size of the registry.
-const PAGE_SERVICES: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// The maximum number of pages to read. A registry holds at most 100,000 services. The same number
 /// again is for services that are added during the reading.
@@ -37,7 +37,7 @@ const PAGES_MAX: usize = 200;
 ///
 /// - [`Error::Invalid`]: the message names the field, its value and the rule.
 /// - [`Error::NotFound`]: the service, group or instance does not exist.
-/// - [`Error::Refused`]: a safety check refused the change. The message has the numbers.
+/// - [`Error::Rejected`]: a safety check refused the change. The message has the numbers.
 /// - [`Error::NotReady`]: a safety check refused the change, because too few instances are ready or
 ///   a group is still in use.
 /// - [`Error::Conflict`]: another request changed the route or the instance first.
@@ -45,8 +45,8 @@ const PAGES_MAX: usize = 200;
 /// - [`Error::Unauthenticated`]: a certificate was refused, or only one side uses TLS.
 /// - [`Error::Unavailable`]: no replica processed the request in time.
 ///
-/// [`Error::Deadline`] means that no time was left to send a request: see
-/// [`with_total_deadline`](Self::with_total_deadline).
+/// [`Error::DeadlineExceeded`] means that no time was left to send a request: see
+/// [`with_total_timeout`](Self::with_total_deadline).
 ///
 /// After [`Error::UnknownOutcome`], the change may have been made. Send it again with the same
 /// [`request_id`](ChangeOptions::request_id).
@@ -54,27 +54,27 @@ const PAGES_MAX: usize = 200;
 pub struct AdminClient {
     pub(crate) cluster: Replicas,
     /// The deadline of each request; `None`: the default of its kind.
-    deadline: Option<Duration>,
+    timeout: Option<Duration>,
     /// The default deadline of changes.
-    pub(crate) change_deadline: Duration,
+    pub(crate) change_timeout: Duration,
     /// Called when no replica has answered a change for a second.
     pub(crate) on_retry: fn(&Error),
     /// The time at which all requests together must have ended.
-    end: Option<Instant>,
+    deadline: Option<Instant>,
     /// Actor and reason for changes of the cluster.
     pub(crate) author: (String, String),
 }
 
 impl AdminClient {
-    /// Creates a client. The deadline of a request is [`DEFAULT_DEADLINE`], 5 seconds. A change
+    /// Creates a client. The deadline of a request is [`DEFAULT_TIMEOUT`], 5 seconds. A change
     /// of the replicas has 16 seconds.
     pub fn new(cluster: Replicas) -> Self {
         Self {
             cluster,
-            deadline: None,
-            change_deadline: DEFAULT_DEADLINE,
+            timeout: None,
+            change_timeout: DEFAULT_TIMEOUT,
             on_retry: |_| {},
-            end: None,
+            deadline: None,
             author: Default::default(),
         }
     }
@@ -90,8 +90,8 @@ impl AdminClient {
     /// Sets the deadline of changes, if no deadline is set for all requests. Default: 5 seconds. It
     /// does not apply to changes of the replicas.
     #[must_use]
-    pub fn with_change_deadline(mut self, deadline: Duration) -> Self {
-        self.change_deadline = deadline;
+    pub fn with_change_timeout(mut self, timeout: Duration) -> Self {
+        self.change_timeout = timeout;
         self
     }
 
@@ -105,19 +105,19 @@ impl AdminClient {
 
     /// Sets the deadline of each request, with all its attempts. It replaces a total deadline.
     #[must_use]
-    pub fn with_deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = Some(deadline);
-        self.end = None;
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self.deadline = None;
         self
     }
 
     /// Sets a deadline for all requests together, from now on. A request that begins after it fails
-    /// with [`Error::Deadline`]. It does not end [`acks`](Self::acks), a [`watch`](Self::watch), or
+    /// with [`Error::DeadlineExceeded`]. It does not end [`acks`](Self::acks), a [`watch`](Self::watch), or
     /// the download of a snapshot that has begun.
     #[must_use]
-    pub fn with_total_deadline(mut self, total: Duration) -> Self {
-        self.deadline = Some(total);
-        self.end = Instant::now().checked_add(total);
+    pub fn with_total_timeout(mut self, total: Duration) -> Self {
+        self.timeout = Some(total);
+        self.deadline = Instant::now().checked_add(total);
         self
     }
 
@@ -127,7 +127,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`Error::Conflict`]: a route has changed. [`Error::NotReady`]: a group that gains weight has
-    /// too few ready instances. [`Error::Refused`]: such a group was rolled back, or clearly fails
+    /// too few ready instances. [`Error::Rejected`]: such a group was rolled back, or clearly fails
     /// more calls. [`AdminClient`] lists the other errors.
     pub async fn shift(
         &self,
@@ -154,7 +154,7 @@ impl AdminClient {
     /// There must be 1 to 64 targets, each of another service.
     ///
     /// # Errors
-    /// [`Error::Refused`]: there is nothing to restore, or it is not clear which group is meant.
+    /// [`Error::Rejected`]: there is nothing to restore, or it is not clear which group is meant.
     /// [`Error::Conflict`]: a route has changed. [`AdminClient`] lists the other errors.
     pub async fn rollback(
         &self,
@@ -164,23 +164,28 @@ impl AdminClient {
         let is_pinned = |target: &RollbackTarget| {
             target.expected_route_revision.is_some() || target.undo == Undo::LastChange
         };
-        let insists = !targets.iter().any(is_pinned);
+        let retry_on_conflict = !targets.iter().any(is_pinned);
 
         let targets: Vec<_> = targets.iter().map(convert::rollback_to_wire).collect();
-        self.change_or_insist("Rollback", options, insists, |channel, options| {
-            let request = wire::RollbackRequest {
-                targets: targets.clone(),
-                options: Some(options),
-            };
-            async move { routing(channel).rollback(request).await }
-        })
+        self.change_with_conflict_retry(
+            "Rollback",
+            options,
+            retry_on_conflict,
+            |channel, options| {
+                let request = wire::RollbackRequest {
+                    targets: targets.clone(),
+                    options: Some(options),
+                };
+                async move { routing(channel).rollback(request).await }
+            },
+        )
         .await
     }
 
     /// Tears a group down: asks its instances to shut down.
     ///
     /// # Errors
-    /// [`Error::NotReady`]: the group is still in use, and waiting can help. [`Error::Refused`]:
+    /// [`Error::NotReady`]: the group is still in use, and waiting can help. [`Error::Rejected`]:
     /// another check refuses it, for example because the group has weight. [`AdminClient`] lists
     /// the other errors.
     pub async fn teardown(
@@ -224,14 +229,14 @@ impl AdminClient {
     /// most 64. Returns the services that were deleted.
     ///
     /// # Errors
-    /// [`Error::Refused`]: one of the services has instances. A service that is not registered is
+    /// [`Error::Rejected`]: one of the services has instances. A service that is not registered is
     /// no error. [`AdminClient`] lists the other errors.
     pub async fn forget(
         &self,
         services: &[String],
         options: &ChangeOptions,
     ) -> Result<Vec<String>, Error> {
-        let answer = self
+        let response = self
             .change("Forget", options, |channel, options| {
                 let request = wire::ForgetRequest {
                     services: services.to_vec(),
@@ -240,7 +245,7 @@ impl AdminClient {
                 async move { routing(channel).forget(request).await }
             })
             .await?;
-        Ok(answer.forgotten)
+        Ok(response.forgotten)
     }
 
     /// Returns a stream that reports how many callers of these 1 to 64 services have acknowledged a
@@ -250,7 +255,7 @@ impl AdminClient {
             self.cluster.clone(),
             // An attempt at a replica that hangs takes half of the deadline, so the deadline must
             // be short.
-            self.time_limit().min(DEFAULT_DEADLINE),
+            self.timeout().min(DEFAULT_TIMEOUT),
             services.to_vec(),
             revision,
         )
@@ -289,7 +294,7 @@ impl AdminClient {
                 .read_fresh("DescribeAll", |channel| {
                     let request = wire::DescribeAllRequest {
                         after: after.clone(),
-                        limit: PAGE_SERVICES,
+                        limit: PAGE_SIZE,
                     };
                     async move { routing(channel).describe_all(request).await }
                 })
@@ -365,7 +370,7 @@ impl AdminClient {
         self.read_fresh("ListServices", |channel| {
             let request = wire::ListServicesRequest {
                 after: after.clone(),
-                limit: PAGE_SERVICES,
+                limit: PAGE_SIZE,
             };
             async move { discovery(channel).list_services(request).await }
         })
@@ -379,7 +384,7 @@ impl AdminClient {
     /// [`Error::NotFound`]: the service is not registered. [`Error::Malformed`]: the response has
     /// no valid view. [`AdminClient`] lists the other errors.
     pub async fn resolve(&self, service: &str, linearizable: bool) -> Result<ServiceView, Error> {
-        let answer = self
+        let response = self
             .read_fresh("Resolve", |channel| {
                 let request = wire::ResolveRequest {
                     service: service.to_owned(),
@@ -390,12 +395,12 @@ impl AdminClient {
             })
             .await?;
 
-        let Some(wire::resolve_response::Result::View(update)) = answer.result else {
+        let Some(wire::resolve_response::Result::View(update)) = response.result else {
             return Err(Error::Malformed(format!("view of {service}")));
         };
         let view = trimtab_proto::view::decode(&update)
             .map_err(|error| Error::Malformed(error.to_string()))?;
-        let possibly_stale = answer.possibly_stale;
+        let possibly_stale = response.possibly_stale;
         Ok(ServiceView {
             view,
             possibly_stale,
@@ -407,7 +412,7 @@ impl AdminClient {
     pub fn watch(&self, service: &str, name: &str) -> ServiceWatch {
         ServiceWatch::new(
             self.cluster.clone(),
-            self.time_limit(),
+            self.timeout(),
             service.to_ascii_lowercase(),
             name.to_owned(),
         )
@@ -451,7 +456,7 @@ impl AdminClient {
                 cluster(channel).save_snapshot(request).await
             })
             .await?;
-        Ok(SnapshotDownload::new(parts, self.deadline))
+        Ok(SnapshotDownload::new(parts, self.timeout))
     }
 
     // === sending and deadlines ===
@@ -465,37 +470,37 @@ impl AdminClient {
         F: FnMut(ReplicaChannel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let left = self.time_for(request, DEFAULT_DEADLINE)?;
+        let remaining = self.remaining_timeout(request, DEFAULT_TIMEOUT)?;
         self.cluster
-            .call(request, Retry::ReadOnly, left, attempt)
+            .call(request, Retry::ReadOnly, remaining, attempt)
             .await
     }
 
     /// The time limit of a request: `default`, unless a deadline was set.
     ///
     /// # Errors
-    /// [`Error::Deadline`]: no time is left.
-    pub(crate) fn time_for(
+    /// [`Error::DeadlineExceeded`]: no time is left.
+    pub(crate) fn remaining_timeout(
         &self,
         request: &'static str,
         default: Duration,
     ) -> Result<Duration, Error> {
-        let deadline = self.deadline.unwrap_or(default);
-        let left = match self.end {
-            Some(end) => end.saturating_duration_since(Instant::now()),
-            None => deadline,
+        let timeout = self.timeout.unwrap_or(default);
+        let remaining = match self.deadline {
+            Some(deadline) => deadline.saturating_duration_since(Instant::now()),
+            None => timeout,
         };
-        if left.is_zero() {
-            return Err(Error::Deadline {
+        if remaining.is_zero() {
+            return Err(Error::DeadlineExceeded {
                 waiting_for: request.to_owned(),
-                after: deadline,
+                after: timeout,
             });
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     /// How long a stream tries to find a replica each time it is opened.
-    fn time_limit(&self) -> Duration {
-        self.deadline.unwrap_or(DEFAULT_DEADLINE)
+    fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }
 }

@@ -29,17 +29,17 @@ impl AdminClient {
         F: FnMut(ReplicaChannel, wire::ChangeOptions) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let time_limit = self.time_for_change(request)?;
-        self.change_within(request, options, time_limit, attempt)
+        let timeout = self.remaining_change_timeout(request)?;
+        self.change_with_timeout(request, options, timeout, attempt)
             .await
     }
 
-    /// Like [`AdminClient::change`], with `time_limit` for all attempts together.
-    async fn change_within<T, F, Fut>(
+    /// Like [`AdminClient::change`], with `timeout` for all attempts together.
+    async fn change_with_timeout<T, F, Fut>(
         &self,
         request: &'static str,
         options: &ChangeOptions,
-        time_limit: Duration,
+        timeout: Duration,
         mut attempt: F,
     ) -> Result<T, Error>
     where
@@ -50,28 +50,28 @@ impl AdminClient {
         let cluster = self.cluster.clone().persistent(self.on_retry);
 
         let current = cluster
-            .call(request, Retry::ReadOnly, time_limit, |channel| async move {
+            .call(request, Retry::ReadOnly, timeout, |channel| async move {
                 let query = wire::GetRevisionRequest {};
                 routing(channel).get_revision(query).await
             })
             .await?;
 
         let options = convert::options_to_wire(options, current.revision);
-        let left = time_limit.saturating_sub(started.elapsed());
+        let remaining = timeout.saturating_sub(started.elapsed());
         cluster
-            .call(request, Retry::Idempotent, left, |channel| {
+            .call(request, Retry::Idempotent, remaining, |channel| {
                 attempt(channel, options.clone())
             })
             .await
     }
 
-    /// Like [`AdminClient::change`]. If `insists`, it also starts the change again after a
+    /// Like [`AdminClient::change`]. If `retry_on_conflict`, it also starts the change again after a
     /// conflict, until the deadline.
-    pub(crate) async fn change_or_insist<T, F, Fut>(
+    pub(crate) async fn change_with_conflict_retry<T, F, Fut>(
         &self,
         request: &'static str,
         options: &ChangeOptions,
-        insists: bool,
+        retry_on_conflict: bool,
         mut attempt: F,
     ) -> Result<T, Error>
     where
@@ -79,16 +79,18 @@ impl AdminClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let time_limit = self.time_for_change(request)?;
+        let timeout = self.remaining_change_timeout(request)?;
 
         loop {
-            let left = time_limit.saturating_sub(started.elapsed());
+            let remaining = timeout.saturating_sub(started.elapsed());
             let result = self
-                .change_within(request, options, left, &mut attempt)
+                .change_with_timeout(request, options, remaining, &mut attempt)
                 .await;
 
             match result {
-                Err(Error::Conflict(reason)) if insists && started.elapsed() < time_limit => {
+                Err(Error::Conflict(reason))
+                    if retry_on_conflict && started.elapsed() < timeout =>
+                {
                     tracing::debug!(request, reason, "starting the change again");
                 }
                 result => return result,
@@ -102,7 +104,7 @@ impl AdminClient {
         request: &'static str,
         timeout: Duration,
     ) -> Result<u64, Error> {
-        let timeout = self.time_for(request, timeout)?;
+        let timeout = self.remaining_timeout(request, timeout)?;
         let read = |channel| async move {
             routing(channel)
                 .get_revision(wire::GetRevisionRequest {})
@@ -114,7 +116,10 @@ impl AdminClient {
     }
 
     /// The time left for a change.
-    pub(crate) fn time_for_change(&self, request: &'static str) -> Result<Duration, Error> {
-        self.time_for(request, self.change_deadline)
+    pub(crate) fn remaining_change_timeout(
+        &self,
+        request: &'static str,
+    ) -> Result<Duration, Error> {
+        self.remaining_timeout(request, self.change_timeout)
     }
 }

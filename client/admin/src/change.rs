@@ -8,7 +8,7 @@ use trimtab_client::policy::Policy;
 use trimtab_proto::v1::{GetRouteResponse, Rule};
 
 /// The sum of all weights of a route, in basis points: 100 percent.
-pub const WHOLE_BASIS_POINTS: u32 = 10_000;
+pub const TOTAL_BASIS_POINTS: u32 = 10_000;
 
 /// Options of every change.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -95,7 +95,7 @@ impl ServiceShift {
     /// so that the route can't change in between.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the shift replaces a policy or rules that this client can't fully
+    /// [`Error::Rejected`] if the shift replaces a policy or rules that this client can't fully
     /// represent. Removing all rules is always allowed.
     pub fn check_preserves(&self, current: &GetRouteResponse) -> Result<(), Error> {
         let writes_rules = self.rules.as_ref().is_some_and(|rules| !rules.is_empty());
@@ -113,7 +113,7 @@ impl ServiceShift {
             self.service,
             env!("CARGO_PKG_VERSION"),
         );
-        Err(Error::Refused(message.into()))
+        Err(Error::Rejected(message.into()))
     }
 }
 

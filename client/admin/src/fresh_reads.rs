@@ -5,15 +5,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 use trimtab_client::Error;
-use trimtab_client::registry::{DEFAULT_DEADLINE, ReplicaChannel, Retry};
+use trimtab_client::registry::{DEFAULT_TIMEOUT, ReplicaChannel, Retry};
 use trimtab_proto::v1 as wire;
 
 use crate::AdminClient;
 
 /// Limits of the search for a better answer. Without a quorum there is none, and a person waits for
 /// the stale answer.
-const SEARCH_TIME: Duration = Duration::from_secs(2);
-const SEARCH_ANSWERS: usize = 4;
+const FRESH_READ_TIMEOUT: Duration = Duration::from_secs(2);
+const STALE_RETRIES_MAX: usize = 4;
 
 /// A response that a replica also sends while it is cut off from the others.
 pub(crate) trait MaybeStale {
@@ -56,26 +56,26 @@ impl AdminClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let time_limit = self.time_for(request, DEFAULT_DEADLINE)?;
+        let timeout = self.remaining_timeout(request, DEFAULT_TIMEOUT)?;
         let first = self
             .cluster
-            .open(request, Retry::ReadOnly, time_limit, &mut attempt);
-        let (mut answer, mut connection) = first.await?;
+            .open(request, Retry::ReadOnly, timeout, &mut attempt);
+        let (mut response, mut connection) = first.await?;
 
-        let time_limit = time_limit.min(started.elapsed() + SEARCH_TIME);
-        for _ in 0..SEARCH_ANSWERS {
-            if !answer.is_stale() {
+        let timeout = timeout.min(started.elapsed() + FRESH_READ_TIMEOUT);
+        for _ in 0..STALE_RETRIES_MAX {
+            if !response.is_stale() {
                 break;
             }
 
             self.cluster.fail_over(connection);
-            let left = time_limit.saturating_sub(started.elapsed());
+            let remaining = timeout.saturating_sub(started.elapsed());
             match self
                 .cluster
-                .open(request, Retry::ReadOnly, left, &mut attempt)
+                .open(request, Retry::ReadOnly, remaining, &mut attempt)
                 .await
             {
-                Ok(next) => (answer, connection) = next,
+                Ok(next) => (response, connection) = next,
                 // Only a replica with a leader sends this error, so it beats the stale answer.
                 Err(error @ Error::NotFound(_)) => return Err(error),
                 // After any other error, the stale answer is better than none.
@@ -83,6 +83,6 @@ impl AdminClient {
             }
         }
 
-        Ok(answer)
+        Ok(response)
     }
 }

@@ -12,13 +12,13 @@ use trimtab_client::registry::Retry;
 
 /// The default deadline of a change of the replicas. It is long, because such a change must be
 /// written to the disks of a quorum.
-const MEMBERS_DEADLINE: Duration = Duration::from_secs(16);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// The default time in which a readmitted replica must catch up. It may need a large snapshot.
-const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval of checks whether a replica has caught up.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl AdminClient {
     /// Adds the replica at `address` as a learner. It must run with an empty data directory, and
@@ -27,7 +27,7 @@ impl AdminClient {
     /// `address` is a `host:port`. The default deadline is 16 seconds.
     ///
     /// # Errors
-    /// [`Error::Refused`]: the replica cannot be added, and the message says what to do.
+    /// [`Error::Rejected`]: the replica cannot be added, and the message says what to do.
     /// [`AdminClient`] lists the other errors.
     pub async fn add_replica(&self, address: &str) -> Result<wire::AddReplicaResponse, Error> {
         let (actor, reason) = self.author.clone();
@@ -37,9 +37,9 @@ impl AdminClient {
             reason,
         };
 
-        let deadline = self.time_for("AddReplica", MEMBERS_DEADLINE)?;
+        let timeout = self.remaining_timeout("AddReplica", MEMBERSHIP_TIMEOUT)?;
         self.cluster
-            .call("AddReplica", Retry::Idempotent, deadline, |channel| {
+            .call("AddReplica", Retry::Idempotent, timeout, |channel| {
                 let request = request.clone();
                 async move { cluster(channel).add_replica(request).await }
             })
@@ -65,28 +65,28 @@ impl AdminClient {
             id,
             replacing,
             started_at_revision: Some(
-                self.start_revision("PromoteReplica", MEMBERS_DEADLINE)
+                self.start_revision("PromoteReplica", MEMBERSHIP_TIMEOUT)
                     .await?,
             ),
             actor,
             reason,
         };
 
-        let deadline = self.time_for("PromoteReplica", MEMBERS_DEADLINE)?;
+        let timeout = self.remaining_timeout("PromoteReplica", MEMBERSHIP_TIMEOUT)?;
         let started = Instant::now();
         loop {
-            let left = deadline.saturating_sub(started.elapsed());
+            let remaining = timeout.saturating_sub(started.elapsed());
             let promotion =
                 self.cluster
-                    .call("PromoteReplica", Retry::Idempotent, left, |channel| {
+                    .call("PromoteReplica", Retry::Idempotent, remaining, |channel| {
                         let request = request.clone();
                         async move { cluster(channel).promote_replica(request).await }
                     });
             match promotion.await {
-                Err(Error::NotReady(_)) if started.elapsed() + CATCH_UP_PAUSE < deadline => {
-                    sleep(CATCH_UP_PAUSE).await;
+                Err(Error::NotReady(_)) if started.elapsed() + CATCH_UP_POLL_INTERVAL < timeout => {
+                    sleep(CATCH_UP_POLL_INTERVAL).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
@@ -109,16 +109,16 @@ impl AdminClient {
             id,
             force,
             started_at_revision: Some(
-                self.start_revision("RemoveReplica", MEMBERS_DEADLINE)
+                self.start_revision("RemoveReplica", MEMBERSHIP_TIMEOUT)
                     .await?,
             ),
             actor,
             reason,
         };
 
-        let deadline = self.time_for("RemoveReplica", MEMBERS_DEADLINE)?;
+        let timeout = self.remaining_timeout("RemoveReplica", MEMBERSHIP_TIMEOUT)?;
         self.cluster
-            .call("RemoveReplica", Retry::Idempotent, deadline, |channel| {
+            .call("RemoveReplica", Retry::Idempotent, timeout, |channel| {
                 let request = request.clone();
                 async move { cluster(channel).remove_replica(request).await }
             })
@@ -130,8 +130,8 @@ impl AdminClient {
     /// the replica has moved. After any error, a repeated call continues the work.
     ///
     /// # Errors
-    /// [`Error::Refused`]: the replica does not answer, or votes with its data.
-    /// [`Error::Deadline`]: it has not caught up in time, by default within 60 seconds.
+    /// [`Error::Rejected`]: the replica does not answer, or votes with its data.
+    /// [`Error::DeadlineExceeded`]: it has not caught up in time, by default within 60 seconds.
     /// [`AdminClient`] lists the other errors.
     pub async fn readmit_replica(
         &self,
@@ -146,22 +146,22 @@ impl AdminClient {
             reason,
         };
 
-        let deadline = self.time_for("ReadmitReplica", MEMBERS_DEADLINE)?;
+        let timeout = self.remaining_timeout("ReadmitReplica", MEMBERSHIP_TIMEOUT)?;
         self.cluster
-            .call("ReadmitReplica", Retry::Idempotent, deadline, |channel| {
+            .call("ReadmitReplica", Retry::Idempotent, timeout, |channel| {
                 let request = request.clone();
                 async move { cluster(channel).readmit_replica(request).await }
             })
             .await?;
 
-        self.until_caught_up(id).await?;
+        self.wait_for_catch_up(id).await?;
         self.promote_replica(id, None).await
     }
 
-    async fn until_caught_up(&self, id: u64) -> Result<(), Error> {
-        let deadline = self.time_for("Status", CATCH_UP_DEADLINE)?;
+    async fn wait_for_catch_up(&self, id: u64) -> Result<(), Error> {
+        let timeout = self.remaining_timeout("Status", CATCH_UP_TIMEOUT)?;
         let started = Instant::now();
-        while started.elapsed() + CATCH_UP_PAUSE < deadline {
+        while started.elapsed() + CATCH_UP_POLL_INTERVAL < timeout {
             let replicas = self.cluster_status().await?.replicas;
             if replicas
                 .iter()
@@ -169,12 +169,12 @@ impl AdminClient {
             {
                 return Ok(());
             }
-            sleep(CATCH_UP_PAUSE).await;
+            sleep(CATCH_UP_POLL_INTERVAL).await;
         }
 
-        Err(Error::Deadline {
+        Err(Error::DeadlineExceeded {
             waiting_for: format!("the catch-up of replica {id}"),
-            after: deadline,
+            after: timeout,
         })
     }
 
@@ -192,53 +192,50 @@ impl AdminClient {
     ) -> Result<wire::TransferLeadershipResponse, Error> {
         let to = to.unwrap_or(0);
         let request = wire::TransferLeadershipRequest { to };
-        let deadline = self.time_for("TransferLeadership", MEMBERS_DEADLINE)?;
+        let timeout = self.remaining_timeout("TransferLeadership", MEMBERSHIP_TIMEOUT)?;
 
         // Without a target, a repeated request would transfer the leadership twice.
-        let repeat = match to {
+        let retry = match to {
             0 => Retry::OnlyIfNotSent,
             _ => Retry::Idempotent,
         };
         self.cluster
-            .call(
-                "TransferLeadership",
-                repeat,
-                deadline,
-                |channel| async move { cluster(channel).transfer_leadership(request).await },
-            )
+            .call("TransferLeadership", retry, timeout, |channel| async move {
+                cluster(channel).transfer_leadership(request).await
+            })
             .await
     }
 
     /// Raises the cluster version to the one that all replicas support. This can't be undone.
     ///
     /// # Errors
-    /// [`Error::Refused`] if a replica is unreachable, hasn't been upgraded, or has diverged.
+    /// [`Error::Rejected`] if a replica is unreachable, hasn't been upgraded, or has diverged.
     /// [`AdminClient`] lists the other errors.
     pub async fn finalize_upgrade(&self) -> Result<wire::FinalizeUpgradeResponse, Error> {
-        let deadline = self.time_for("FinalizeUpgrade", MEMBERS_DEADLINE)?;
+        let timeout = self.remaining_timeout("FinalizeUpgrade", MEMBERSHIP_TIMEOUT)?;
         let send = |channel| async move {
             cluster(channel)
                 .finalize_upgrade(wire::FinalizeUpgradeRequest {})
                 .await
         };
         self.cluster
-            .call("FinalizeUpgrade", Retry::Idempotent, deadline, send)
+            .call("FinalizeUpgrade", Retry::Idempotent, timeout, send)
             .await
     }
 
     /// Lets the replica that answers send a test event to its webhook.
     ///
     /// # Errors
-    /// [`Error::Refused`] if it has no webhook, or the receiver has not taken the event.
+    /// [`Error::Rejected`] if it has no webhook, or the receiver has not taken the event.
     pub async fn test_webhook(&self) -> Result<wire::TestWebhookResponse, Error> {
-        let deadline = self.time_for("TestWebhook", MEMBERS_DEADLINE)?;
+        let timeout = self.remaining_timeout("TestWebhook", MEMBERSHIP_TIMEOUT)?;
         let send = |channel| async move {
             cluster(channel)
                 .test_webhook(wire::TestWebhookRequest {})
                 .await
         };
         self.cluster
-            .call("TestWebhook", Retry::OnlyIfNotSent, deadline, send)
+            .call("TestWebhook", Retry::OnlyIfNotSent, timeout, send)
             .await
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// 100 percent in basis points.
-pub const WHOLE: u32 = 10_000;
+pub const TOTAL_BASIS_POINTS: u32 = 10_000;
 
 /// A share of a service's calls, 0 % to 100 %.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,7 +13,7 @@ pub struct Percent {
 }
 
 impl Percent {
-    /// Creates a share from parts per 10,000. It does not check that they are at most [`WHOLE`].
+    /// Creates a share from parts per 10,000. It does not check that they are at most [`TOTAL_BASIS_POINTS`].
     pub fn from_basis_points(basis_points: u32) -> Self {
         Self { basis_points }
     }
@@ -41,7 +41,7 @@ impl FromStr for Percent {
                     "{text:?} can mean {percent} or {fraction}: write one of these"
                 ))
             }
-            Some(basis_points @ 0..=WHOLE) => Ok(Self { basis_points }),
+            Some(basis_points @ 0..=TOTAL_BASIS_POINTS) => Ok(Self { basis_points }),
             _ => Err(format!(
                 "{text:?} is not a share: write 0 to 100 with at most two decimals, for example 12.5 or 12.5%"
             )),
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn every_share_reads_back_as_it_is_printed() {
-        for basis_points in 0..=WHOLE {
+        for basis_points in 0..=TOTAL_BASIS_POINTS {
             let percent = Percent::from_basis_points(basis_points);
             assert_eq!(percent.to_string().parse(), Ok(percent));
         }
@@ -113,8 +113,8 @@ mod tests {
 
     #[test]
     fn number_below_one_needs_a_percent_sign() {
-        let said = "\"0.05\" can mean 0.05% or 5%: write one of these";
-        assert_eq!("0.05".parse::<Percent>().unwrap_err(), said);
+        let message = "\"0.05\" can mean 0.05% or 5%: write one of these";
+        assert_eq!("0.05".parse::<Percent>().unwrap_err(), message);
         assert!("0.99".parse::<Percent>().is_err());
         assert!("0.00".parse::<Percent>().is_ok());
     }

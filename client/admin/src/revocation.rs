@@ -40,12 +40,12 @@ impl AdminClient {
             actor,
             reason,
             force,
-            started_at_revision: Some(self.start_revision("Revoke", self.change_deadline).await?),
+            started_at_revision: Some(self.start_revision("Revoke", self.change_timeout).await?),
         };
 
-        let deadline = self.time_for("Revoke", self.change_deadline)?;
+        let timeout = self.remaining_timeout("Revoke", self.change_timeout)?;
         self.cluster
-            .call("Revoke", Retry::Idempotent, deadline, |channel| {
+            .call("Revoke", Retry::Idempotent, timeout, |channel| {
                 let request = request.clone();
                 async move { cluster(channel).revoke(request).await }
             })
@@ -57,13 +57,13 @@ impl AdminClient {
     /// # Errors
     /// [`AdminClient`] lists the errors.
     pub async fn revoked(&self) -> Result<Vec<wire::Revocation>, Error> {
-        let answer = self
+        let response = self
             .read("ListRevoked", |channel| async move {
                 cluster(channel)
                     .list_revoked(wire::ListRevokedRequest {})
                     .await
             })
             .await?;
-        Ok(answer.revoked)
+        Ok(response.revoked)
     }
 }

@@ -67,7 +67,7 @@ pub struct Plan {
 
 /// A pause, resume, promotion or abort of the newest rollout of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Steering {
+pub struct RolloutUpdate {
     /// Any service of the rollout.
     pub service: String,
     /// What to do.
@@ -100,7 +100,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`Error::Invalid`]: the plan is not valid. [`Error::NotFound`]: a service or a group does
-    /// not exist. [`Error::Refused`]: a canary has all calls or was rolled back, or a service has
+    /// not exist. [`Error::Rejected`]: a canary has all calls or was rolled back, or a service has
     /// another live rollout. [`AdminClient`] lists the other errors.
     pub async fn start_rollout(
         &self,
@@ -127,27 +127,32 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`Error::NotFound`]: the service has no rollout. [`Error::Conflict`]: the rollout does not
-    /// meet a condition of `steering`. [`Error::Refused`]: it has ended. [`AdminClient`] lists the
+    /// meet a condition of `update`. [`Error::Rejected`]: it has ended. [`AdminClient`] lists the
     /// other errors.
     pub async fn update_rollout(
         &self,
-        steering: &Steering,
+        update: &RolloutUpdate,
         options: &ChangeOptions,
     ) -> Result<wire::UpdateRolloutResponse, Error> {
-        let is_pinned = steering.expected_id.is_some() || steering.checked_step.is_some();
-        let insists = steering.action == wire::RolloutAction::Abort && !is_pinned;
-        self.change_or_insist("UpdateRollout", options, insists, |channel, options| {
-            let request = wire::UpdateRolloutRequest {
-                service: steering.service.clone(),
-                action: steering.action.into(),
-                expected_id: steering.expected_id.unwrap_or(0),
-                group: steering.group.clone().unwrap_or_default(),
-                checked_step: steering.checked_step,
-                check_output: steering.check_output.clone(),
-                options: Some(options),
-            };
-            async move { rollouts(channel).update_rollout(request).await }
-        })
+        let is_pinned = update.expected_id.is_some() || update.checked_step.is_some();
+        let retry_on_conflict = update.action == wire::RolloutAction::Abort && !is_pinned;
+        self.change_with_conflict_retry(
+            "UpdateRollout",
+            options,
+            retry_on_conflict,
+            |channel, options| {
+                let request = wire::UpdateRolloutRequest {
+                    service: update.service.clone(),
+                    action: update.action.into(),
+                    expected_id: update.expected_id.unwrap_or(0),
+                    group: update.group.clone().unwrap_or_default(),
+                    checked_step: update.checked_step,
+                    check_output: update.check_output.clone(),
+                    options: Some(options),
+                };
+                async move { rollouts(channel).update_rollout(request).await }
+            },
+        )
         .await
     }
 
@@ -166,7 +171,7 @@ impl AdminClient {
     /// Lets a replica scrape one instance, and returns what a rollout could judge by that.
     ///
     /// # Errors
-    /// [`Error::Refused`]: the instance names no endpoint, or the endpoint cannot be read.
+    /// [`Error::Rejected`]: the instance names no endpoint, or the endpoint cannot be read.
     /// [`Error::NotFound`]: the service or the instance does not exist. [`Error::Invalid`]: a
     /// counter is not valid. [`AdminClient`] lists the other errors.
     pub async fn inspect_metrics(
@@ -175,11 +180,11 @@ impl AdminClient {
     ) -> Result<wire::InspectMetricsResponse, Error> {
         // This read gets the deadline of a change, because one attempt has only half of the time,
         // and a scrape can take 4 seconds.
-        let left = self.time_for_change("InspectMetrics")?;
+        let remaining = self.remaining_change_timeout("InspectMetrics")?;
         let attempt =
             |channel| async move { rollouts(channel).inspect_metrics(request.clone()).await };
         self.cluster
-            .call("InspectMetrics", Retry::ReadOnly, left, attempt)
+            .call("InspectMetrics", Retry::ReadOnly, remaining, attempt)
             .await
     }
 
@@ -192,7 +197,7 @@ impl AdminClient {
         &self,
         service: &str,
     ) -> Result<wire::InspectQueriesResponse, Error> {
-        let left = self.time_for_change("InspectQueries")?;
+        let remaining = self.remaining_change_timeout("InspectQueries")?;
         let attempt = |channel| async move {
             let request = wire::InspectQueriesRequest {
                 service: service.to_owned(),
@@ -200,7 +205,7 @@ impl AdminClient {
             rollouts(channel).inspect_queries(request).await
         };
         self.cluster
-            .call("InspectQueries", Retry::ReadOnly, left, attempt)
+            .call("InspectQueries", Retry::ReadOnly, remaining, attempt)
             .await
     }
 
@@ -295,7 +300,7 @@ impl Plan {
 
 // === impl Steering ===
 
-impl Steering {
+impl RolloutUpdate {
     /// Creates a request without conditions.
     pub fn new(service: impl Into<String>, action: wire::RolloutAction) -> Self {
         Self {

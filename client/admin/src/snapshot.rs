@@ -15,7 +15,7 @@ use trimtab_client::Error;
 pub(crate) const REQUEST: &str = "SaveSnapshot";
 
 /// The time limit for a chunk. Encoding the largest state takes seconds.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum size of a snapshot file.
 const FILE_BYTES_MAX: u64 = (1 << 30) + (1 << 20);
@@ -25,27 +25,27 @@ const FILE_BYTES_MAX: u64 = (1 << 30) + (1 << 20);
 pub struct SnapshotDownload {
     parts: Streaming<wire::SaveSnapshotResponse>,
     /// The time limit for a chunk.
-    piece_timeout: Duration,
-    received: Received,
+    chunk_timeout: Duration,
+    verifier: Verifier,
 }
 
 /// The state of the download so far.
 #[derive(Debug, Default)]
-struct Received {
+struct Verifier {
     checksum: Checksum,
     length: u64,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl SnapshotDownload {
     pub(crate) fn new(
         parts: Streaming<wire::SaveSnapshotResponse>,
-        deadline: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Self {
         Self {
             parts,
-            piece_timeout: deadline.map_or(PIECE_TIMEOUT, |deadline| deadline.min(PIECE_TIMEOUT)),
-            received: Received::default(),
+            chunk_timeout: timeout.map_or(CHUNK_TIMEOUT, |timeout| timeout.min(CHUNK_TIMEOUT)),
+            verifier: Verifier::default(),
         }
     }
 
@@ -54,25 +54,26 @@ impl SnapshotDownload {
     ///
     /// # Errors
     /// [`Error::Malformed`]: chunks are missing or damaged, or the file has more than 1,025 MiB.
-    /// [`Error::Deadline`]: no chunk arrived within 30 seconds, or within the deadline of the
+    /// [`Error::DeadlineExceeded`]: no chunk arrived within 30 seconds, or within the deadline of the
     /// client if that is shorter. Other errors: the stream broke.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        if self.received.is_whole {
+        if self.verifier.is_complete {
             return Ok(None);
         }
 
-        let answer = timeout(self.piece_timeout, self.parts.message())
+        let response = timeout(self.chunk_timeout, self.parts.message())
             .await
-            .map_err(|_| Error::Deadline {
+            .map_err(|_| Error::DeadlineExceeded {
                 waiting_for: "the next piece of the snapshot".to_owned(),
-                after: self.piece_timeout,
+                after: self.chunk_timeout,
             })?
             .map_err(|status| Error::from_status(REQUEST, status))?;
-        self.received.take(answer.and_then(|answer| answer.part))
+        self.verifier
+            .take(response.and_then(|response| response.part))
     }
 }
 
-impl Received {
+impl Verifier {
     fn take(&mut self, part: Option<Part>) -> Result<Option<Bytes>, Error> {
         match part {
             Some(Part::Chunk(chunk)) => {
@@ -97,13 +98,13 @@ impl Received {
         if end.checksum != self.checksum.finish() {
             return Err(malformed("its checksum does not match"));
         }
-        self.is_whole = true;
+        self.is_complete = true;
         Ok(())
     }
 }
 
-fn malformed(what: &str) -> Error {
-    Error::Malformed(format!("snapshot: {what}"))
+fn malformed(reason: &str) -> Error {
+    Error::Malformed(format!("snapshot: {reason}"))
 }
 
 #[cfg(test)]
@@ -118,37 +119,37 @@ mod tests {
     }
 
     fn after(chunks: &[&'static str], last: Option<Part>) -> Result<Option<Bytes>, String> {
-        let mut received = Received::default();
+        let mut verifier = Verifier::default();
         for chunk in chunks {
             let chunk = Bytes::from_static(chunk.as_bytes());
-            let taken = received.take(Some(Part::Chunk(chunk.clone())));
+            let taken = verifier.take(Some(Part::Chunk(chunk.clone())));
             assert_eq!(taken.unwrap(), Some(chunk));
         }
-        let taken = received.take(last).map_err(|error| error.to_string());
-        assert_eq!(received.is_whole, taken.is_ok());
+        let taken = verifier.take(last).map_err(|error| error.to_string());
+        assert_eq!(verifier.is_complete, taken.is_ok());
         taken
     }
 
     #[test]
     fn assembled_snapshot_must_match_its_checksum() {
         assert_eq!(after(&["abc", "def"], end(b"abcdef")), Ok(None));
-        let refused = |chunks: &[&'static str], last, why: &str| {
+        let rejected = |chunks: &[&'static str], last, why: &str| {
             let error = after(chunks, last).unwrap_err();
             assert!(error.contains(why), "{error}");
         };
-        refused(&["abc"], end(b"abcdef"), "it has 3 bytes, not 6");
-        refused(&["abd", "cef"], end(b"abcdef"), "checksum does not match");
-        refused(&["abc"], None, "it ended too early");
-        refused(&[], None, "it ended too early");
+        rejected(&["abc"], end(b"abcdef"), "it has 3 bytes, not 6");
+        rejected(&["abd", "cef"], end(b"abcdef"), "checksum does not match");
+        rejected(&["abc"], None, "it ended too early");
+        rejected(&[], None, "it ended too early");
     }
 
     #[test]
     fn a_file_that_does_not_end_is_not_taken_for_ever() {
-        let mut received = Received {
+        let mut verifier = Verifier {
             length: FILE_BYTES_MAX,
-            ..Received::default()
+            ..Verifier::default()
         };
-        let more = received.take(Some(Part::Chunk(Bytes::from_static(b"x"))));
+        let more = verifier.take(Some(Part::Chunk(Bytes::from_static(b"x"))));
         assert!(more.unwrap_err().to_string().contains("does not end"));
     }
 }

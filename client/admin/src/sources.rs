@@ -66,7 +66,7 @@ impl AdminClient {
             async move { sources(channel).remove_source(request).await }
         })
         .await
-        .map(|answer| answer.change.unwrap_or_default())
+        .map(|response| response.change.unwrap_or_default())
     }
 
     async fn set_allowed(
@@ -86,6 +86,6 @@ impl AdminClient {
             async move { sources(channel).allow_source(request).await }
         })
         .await
-        .map(|answer| answer.change.unwrap_or_default())
+        .map(|response| response.change.unwrap_or_default())
     }
 }

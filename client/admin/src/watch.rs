@@ -50,13 +50,13 @@ pub enum WatchEvent {
 #[derive(Debug)]
 pub struct ServiceWatch {
     cluster: Replicas,
-    deadline: Duration,
+    timeout: Duration,
     service: String,
     hello: wire::Hello,
     /// The newest view or absence that was returned.
-    known: Known,
+    known: KnownState,
     /// The revision that a link has confirmed. 0: none.
-    confirmed: u64,
+    acked_revision: u64,
     /// The id of the cluster that `known` came from; 0: nothing is known.
     cluster_id: u64,
     stream: Option<OpenStream>,
@@ -69,7 +69,7 @@ pub struct ServiceWatch {
 
 /// Identifies a view, or the absence of the service, so that a replica need not send it again.
 #[derive(Debug, Default, Clone, Copy)]
-struct Known {
+struct KnownState {
     revision: u64,
     checksum: u64,
     absent: bool,
@@ -78,25 +78,20 @@ struct Known {
 #[derive(Debug)]
 struct OpenStream {
     requests: mpsc::Sender<wire::WatchRequest>,
-    answers: Streaming<wire::WatchResponse>,
+    responses: Streaming<wire::WatchResponse>,
     connection: ConnectionId,
     /// Whether the replica had a leader at some time during this stream.
     had_leader: bool,
 }
 
 impl ServiceWatch {
-    pub(crate) fn new(
-        cluster: Replicas,
-        deadline: Duration,
-        service: String,
-        name: String,
-    ) -> Self {
+    pub(crate) fn new(cluster: Replicas, timeout: Duration, service: String, name: String) -> Self {
         Self {
             reconnect: Reconnect::new(cluster.endpoints().count()),
             is_stale: false,
             reported_stale: false,
             cluster,
-            deadline,
+            timeout,
             service,
             hello: wire::Hello {
                 caller_id: format!("watch-{:032x}", rand::random::<u128>()),
@@ -107,8 +102,8 @@ impl ServiceWatch {
                 secret: 0,
                 part_of: String::new(),
             },
-            known: Known::default(),
-            confirmed: 0,
+            known: KnownState::default(),
+            acked_revision: 0,
             cluster_id: 0,
             stream: None,
         }
@@ -134,7 +129,7 @@ impl ServiceWatch {
     pub fn confirm(&mut self, revision: u64) {
         // The revisions begin again if the registry has lost its data. A revision from before that
         // must not confirm changes that this watch has not seen.
-        self.confirmed = revision.min(self.known.revision);
+        self.acked_revision = revision.min(self.known.revision);
         if let Some(stream) = &self.stream {
             self.send_ack(stream);
         }
@@ -143,7 +138,7 @@ impl ServiceWatch {
     fn send_ack(&self, stream: &OpenStream) {
         let ack = wire::Ack {
             service: self.service.clone(),
-            revision: self.confirmed,
+            revision: self.acked_revision,
         };
         // If the queue is full, the connection is broken, and the next one repeats the ack.
         let _ = stream.requests.try_send(wire::WatchRequest {
@@ -175,9 +170,9 @@ impl ServiceWatch {
             // Only a stream that has delivered a valid message is put back.
             let stream = self.stream.take().ok_or(Error::Closed)?;
             match received? {
-                Ok(answer) => {
-                    self.is_stale = answer.possibly_stale;
-                    let event = self.on_response(answer, &stream)?;
+                Ok(response) => {
+                    self.is_stale = response.possibly_stale;
+                    let event = self.on_response(response, &stream)?;
                     self.stream = Some(stream);
                     if let Some(event) = event {
                         return Ok(event);
@@ -205,11 +200,11 @@ impl ServiceWatch {
 
     async fn open(&self) -> Result<OpenStream, Error> {
         let mut requests = None;
-        let (answers, connection) = self
+        let (responses, connection) = self
             .cluster
-            .open("Watch", Retry::ReadOnly, self.deadline, |channel| {
+            .open("Watch", Retry::ReadOnly, self.timeout, |channel| {
                 let (sender, receiver) = mpsc::channel(REQUESTS_QUEUED_MAX);
-                for kind in self.greeting() {
+                for kind in self.initial_requests() {
                     // The queue is empty, so it has space for both requests.
                     let _ = sender.try_send(wire::WatchRequest { kind: Some(kind) });
                 }
@@ -225,7 +220,7 @@ impl ServiceWatch {
         match requests {
             Some(requests) => Ok(OpenStream {
                 requests,
-                answers,
+                responses,
                 connection,
                 had_leader: false,
             }),
@@ -233,7 +228,7 @@ impl ServiceWatch {
         }
     }
 
-    fn greeting(&self) -> [RequestKind; 2] {
+    fn initial_requests(&self) -> [RequestKind; 2] {
         [
             RequestKind::Hello(self.hello.clone()),
             RequestKind::Subscribe(wire::Subscribe {
@@ -249,20 +244,20 @@ impl ServiceWatch {
     /// Returns the event of a message, if it has a change.
     fn on_response(
         &mut self,
-        answer: wire::WatchResponse,
+        response: wire::WatchResponse,
         stream: &OpenStream,
     ) -> Result<Option<WatchEvent>, Error> {
-        let possibly_stale = answer.possibly_stale;
-        match answer.kind {
+        let possibly_stale = response.possibly_stale;
+        match response.kind {
             Some(ResponseKind::Welcome(welcome)) => {
                 let before = std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
                 // Revisions of different registries cannot be compared. So the watch forgets its
                 // revision, and subscribes again to get the whole view.
                 if before != 0 && before != welcome.cluster_id {
-                    self.known = Known::default();
-                    self.confirmed = 0;
+                    self.known = KnownState::default();
+                    self.acked_revision = 0;
 
-                    let [_, subscribe] = self.greeting();
+                    let [_, subscribe] = self.initial_requests();
                     let request = wire::WatchRequest {
                         kind: Some(subscribe),
                     };
@@ -274,7 +269,7 @@ impl ServiceWatch {
             Some(ResponseKind::View(update)) if update.revision > self.known.revision => {
                 let view = trimtab_proto::view::decode(&update)
                     .map_err(|error| Error::Malformed(error.to_string()))?;
-                self.known = Known {
+                self.known = KnownState {
                     revision: update.revision,
                     checksum: update.checksum,
                     absent: false,
@@ -288,7 +283,7 @@ impl ServiceWatch {
             }
             Some(ResponseKind::Absent(absent)) if absent.revision >= self.known.revision => {
                 let was_absent = self.known.absent;
-                self.known = Known {
+                self.known = KnownState {
                     revision: absent.revision,
                     checksum: 0,
                     absent: true,
@@ -299,7 +294,7 @@ impl ServiceWatch {
                 }))
             }
             // After a reconnect, the replica does not know the last ack.
-            Some(ResponseKind::Unchanged(_)) if self.confirmed > 0 => {
+            Some(ResponseKind::Unchanged(_)) if self.acked_revision > 0 => {
                 self.send_ack(stream);
                 Ok(None)
             }
@@ -321,29 +316,29 @@ impl OpenStream {
         reconnect: &Reconnect,
     ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
         // A replica without a leader is left after a silence, to look for one that has a leader.
-        let time_limit = if is_stale {
+        let receive_timeout = if is_stale {
             STALE_TIMEOUT
         } else {
             Duration::MAX
         };
-        let answer = match timeout(time_limit, self.answers.message()).await {
-            Ok(Ok(Some(answer))) => answer,
+        let response = match timeout(receive_timeout, self.responses.message()).await {
+            Ok(Ok(Some(response))) => response,
             Ok(Ok(None)) => return Ok(Err(DisconnectReason::GoingAway(None))),
             Ok(Err(status)) => {
                 return match Error::from_status("Watch", status) {
-                    error @ (Error::Invalid(_) | Error::Refused(_)) => Err(error),
+                    error @ (Error::Invalid(_) | Error::Rejected(_)) => Err(error),
                     error => Ok(Err(DisconnectReason::Broken(error.to_string()))),
                 };
             }
             Err(_) => return Ok(Err(DisconnectReason::Stale)),
         };
 
-        self.had_leader |= !answer.possibly_stale;
-        if matches!(answer.kind, Some(ResponseKind::GoingAway(_))) {
+        self.had_leader |= !response.possibly_stale;
+        if matches!(response.kind, Some(ResponseKind::GoingAway(_))) {
             return Ok(Err(DisconnectReason::GoingAway(None)));
         }
-        if !answer.possibly_stale {
-            return Ok(Ok(answer));
+        if !response.possibly_stale {
+            return Ok(Ok(response));
         }
 
         // The replica has no leader. If it has just lost it, another replica may still have one.
@@ -352,7 +347,7 @@ impl OpenStream {
         }
         let accepts_stale = reconnect.accepted(Instant::now()).stale;
         if accepts_stale {
-            Ok(Ok(answer))
+            Ok(Ok(response))
         } else {
             Ok(Err(DisconnectReason::Stale))
         }

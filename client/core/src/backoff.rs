@@ -4,41 +4,41 @@ use std::time::Duration;
 
 use rand::{Rng, RngExt};
 
-/// Exponential backoff from `first` to `most`. Each wait is random, between half of the step and
+/// Exponential backoff from `initial` to `max`. Each wait is random, between half of the step and
 /// the whole step. So the clients of a lost peer do not reconnect together.
 #[derive(Debug, Clone)]
 pub struct Backoff {
-    first: Duration,
-    most: Duration,
+    initial: Duration,
+    max: Duration,
     step: Duration,
 }
 
 impl Backoff {
-    /// Creates a backoff whose first step is `first` and whose longest step is `most`.
-    pub const fn new(first: Duration, most: Duration) -> Self {
+    /// Creates a backoff whose first step is `initial` and whose longest step is `max`.
+    pub const fn new(initial: Duration, max: Duration) -> Self {
         Self {
-            first,
-            most,
-            step: first,
+            initial,
+            max,
+            step: initial,
         }
     }
 
     /// Returns the next wait.
     pub fn next(&mut self, rng: &mut impl Rng) -> Duration {
         let step = self.step;
-        self.step = step.saturating_mul(2).min(self.most);
+        self.step = step.saturating_mul(2).min(self.max);
         step.mul_f64(rng.random_range(0.5..=1.0))
     }
 
     /// Sets the longest step. It also bounds the current step.
-    pub fn limit(&mut self, most: Duration) {
-        self.most = most;
-        self.step = self.step.min(most);
+    pub fn set_max(&mut self, max: Duration) {
+        self.max = max;
+        self.step = self.step.min(max);
     }
 
     /// Returns to the first step. Call it after a success.
     pub fn reset(&mut self) {
-        self.step = self.first;
+        self.step = self.initial;
     }
 }
 
@@ -57,7 +57,7 @@ mod tests {
             let full = Duration::from_millis(full);
             assert!(wait >= full / 2 && wait <= full, "{wait:?} of {full:?}");
         }
-        backoff.limit(Duration::from_millis(200));
+        backoff.set_max(Duration::from_millis(200));
         assert!(backoff.next(&mut rng) <= Duration::from_millis(200));
         backoff.reset();
         assert!(backoff.next(&mut rng) <= Duration::from_millis(100));

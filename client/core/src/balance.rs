@@ -16,7 +16,7 @@ pub mod picker;
 mod picker_config;
 mod picker_state;
 #[cfg(test)]
-mod properties_tests;
+mod property_tests;
 #[cfg(test)]
 mod regression_tests;
 mod retained_endpoints;

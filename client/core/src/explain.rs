@@ -266,7 +266,7 @@ fn note<C: Connection>(
     let fallback = picker.fallback();
     let position = picker.position(&group.name);
     let share = position.map_or(0.0, |position| picker.share(position));
-    let is_named = |names: &[Arc<str>]| names.contains(&group.name);
+    let is_listed = |names: &[Arc<str>]| names.contains(&group.name);
     let mut active = group
         .instances
         .iter()
@@ -275,9 +275,9 @@ fn note<C: Connection>(
     let has_only_suspects = active.peek().is_some()
         && active.all(|instance| instance.status == InstanceStatus::Suspect);
 
-    if is_named(&fallback.unreachable) {
+    if is_listed(&fallback.unreachable) {
         Some(Note::Unreachable)
-    } else if is_named(&fallback.in_panic) {
+    } else if is_listed(&fallback.in_panic) {
         Some(Note::Panic)
     } else if has_only_suspects {
         Some(Note::SuspectsOnly)
@@ -316,7 +316,7 @@ impl fmt::Display for Explanation {
 }
 
 fn write_table(f: &mut fmt::Formatter<'_>, instances: &[InstanceExplanation]) -> fmt::Result {
-    const HEAD: [&str; 10] = [
+    const HEADER: [&str; 10] = [
         "INSTANCE",
         "ADDRESS",
         "ZONE",
@@ -334,14 +334,14 @@ fn write_table(f: &mut fmt::Formatter<'_>, instances: &[InstanceExplanation]) ->
         return write!(f, "\n  no instance");
     }
 
-    let mut widths = HEAD.map(str::len);
+    let mut widths = HEADER.map(str::len);
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
     }
 
-    for row in std::iter::once(HEAD.map(str::to_owned)).chain(rows) {
+    for row in std::iter::once(HEADER.map(str::to_owned)).chain(rows) {
         let cells = row
             .iter()
             .zip(widths)

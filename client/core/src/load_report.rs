@@ -83,9 +83,9 @@ impl Loads {
     }
 
     /// Records a call that no instance accepted. If a rule routed it, it counts for that group.
-    pub fn request_refused(&self, rule_group: Option<&Arc<str>>) {
+    pub fn record_no_instance(&self, rule_group: Option<&Arc<str>>) {
         if let Some(group) = rule_group {
-            self.by_rule(group).request_refused();
+            self.by_rule(group).record_no_instance();
         } else {
             self.no_instance.fetch_add(1, Ordering::Relaxed);
         }
@@ -200,7 +200,7 @@ impl WaitingRequest<'_> {
 impl Drop for WaitingRequest<'_> {
     fn drop(&mut self) {
         if let Some(loads) = self.loads {
-            loads.request_refused(self.rule_group.as_ref());
+            loads.record_no_instance(self.rule_group.as_ref());
         }
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct RequestCounters {
     client_error: Counter,
     failure: Counter,
     overloaded: Counter,
-    cancelled: Counter,
+    canceled: Counter,
 }
 
 /// Gauges of the endpoints of one service.
@@ -80,7 +80,7 @@ impl RequestCounters {
             client_error: counter("client_error"),
             failure: counter("failure"),
             overloaded: counter("overloaded"),
-            cancelled: counter("canceled"),
+            canceled: counter("canceled"),
         }
     }
 
@@ -90,10 +90,10 @@ impl RequestCounters {
             Outcome::ClientError => &self.client_error,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost => &self.failure,
             Outcome::Overloaded => &self.overloaded,
-            Outcome::Overtaken
-            | Outcome::Cancelled
+            Outcome::Superseded
+            | Outcome::Canceled
             | Outcome::Abandoned
-            | Outcome::UploadFailed => &self.cancelled,
+            | Outcome::UploadFailed => &self.canceled,
             Outcome::NotSent => return,
         };
         counter.increment(1);
@@ -127,13 +127,13 @@ impl EndpointSetMetrics {
         let unreachable = f64::from(unreachable_weight) / 10_000.0;
         gauge!("trimtab_client_unreachable_weight_ratio", service).set(unreachable);
 
-        let gone = self
+        let removed = self
             .groups
             .keys()
             .filter(|group| !groups.contains_key(*group))
             .map(|group| (group, EndpointCounts::default()));
         let current = groups.iter().map(|(group, counts)| (group, *counts));
-        for (group, counts) in gone.chain(current) {
+        for (group, counts) in removed.chain(current) {
             if self.groups.get(group) != Some(&counts) {
                 self.set(group, counts);
             }

@@ -9,8 +9,8 @@
 //! | `ClientError` | success | client error |
 //! | `Failure`, `Reset` | failure | failed call |
 //! | `ConnectionLost`, `Overloaded` | nothing | failed call |
-//! | `Overtaken` | failure | given up |
-//! | `Cancelled` | failure, if it waited long | given up |
+//! | `Superseded` | failure | given up |
+//! | `Canceled` | failure, if it waited long | given up |
 //! | `Abandoned` | nothing | given up |
 //! | `UploadFailed` | nothing | cancelled |
 //! | `NotSent` | nothing | nothing |
@@ -35,9 +35,9 @@ pub enum Outcome {
     /// The endpoint reported that it is overloaded.
     Overloaded,
     /// A later attempt of the same call got its response first.
-    Overtaken,
+    Superseded,
     /// The caller dropped the call.
-    Cancelled,
+    Canceled,
     /// The call ended without a result, and the cause may be in the caller. For example, an earlier
     /// attempt got its response.
     Abandoned,
@@ -49,7 +49,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Whether the endpoint answered, and the response is not a failure.
-    pub fn is_answer(self) -> bool {
+    pub fn is_healthy_response(self) -> bool {
         matches!(self, Self::Success | Self::ClientError)
     }
 }

@@ -57,7 +57,7 @@ fn is_body_feature(name: &str) -> bool {
     name == UTF_8 || name.starts_with(FIELD)
 }
 
-fn is_in_name(byte: &u8) -> bool {
+fn is_name_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || b"._-".contains(byte)
 }
 
@@ -66,7 +66,7 @@ fn identifier(name: &[u8]) -> Option<&str> {
     let first = *name.first()?;
     let is_identifier = name.len() <= NAME_BYTES_MAX
         && (first.is_ascii_alphabetic() || first == b'_')
-        && name.iter().all(is_in_name)
+        && name.iter().all(is_name_byte)
         && name.iter().filter(|byte| byte.is_ascii_digit()).count() <= DIGITS_MAX;
     if !is_identifier {
         return None;

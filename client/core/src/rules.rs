@@ -46,7 +46,7 @@ impl Rules {
     }
 
     /// Whether a rule sends calls to this group.
-    pub(crate) fn names(&self, group: &str) -> bool {
+    pub(crate) fn targets(&self, group: &str) -> bool {
         self.0.iter().any(|rule| *rule.group == *group)
     }
 

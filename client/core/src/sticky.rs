@@ -106,11 +106,11 @@ impl Bucket {
 impl Affinity {
     /// Reads the bucket and the key from the extensions of a request. Without a bucket there, it
     /// reads the header.
-    pub fn of(request: &request::Parts) -> Self {
+    pub fn from_request(request: &request::Parts) -> Self {
         let extensions: &Extensions = &request.extensions;
-        let carried = || Bucket::from_headers(&request.headers);
+        let from_header = || Bucket::from_headers(&request.headers);
         Self {
-            bucket: extensions.get().copied().or_else(carried),
+            bucket: extensions.get().copied().or_else(from_header),
             key: extensions.get().cloned(),
         }
     }

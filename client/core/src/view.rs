@@ -108,7 +108,7 @@ impl InstanceStatus {
         }
     }
 
-    pub(crate) fn takes_requests(self) -> bool {
+    pub(crate) fn accepts_requests(self) -> bool {
         matches!(self, Self::Ready | Self::Suspect | Self::Retained)
     }
 }

@@ -13,7 +13,7 @@ use tracing::Span;
 use tracing::field::Empty;
 use trimtab_proto::requests::Status;
 
-use crate::call::status_details::drop_unreadable;
+use crate::call::status_details::strip_invalid_details;
 use crate::endpoint::failure::{Failure, PendingResponse};
 use crate::endpoint::{Connection, Endpoint, InFlight, Outcome};
 
@@ -53,7 +53,7 @@ impl Attempts {
         timeout: Option<Duration>,
     ) {
         // This outcome applies if the caller drops the call.
-        in_flight.set_outcome(Outcome::Cancelled);
+        in_flight.set_outcome(Outcome::Canceled);
 
         let endpoint = in_flight.endpoint();
         let span = tracing::debug_span!(
@@ -112,7 +112,7 @@ impl Attempts {
             } = self.0.remove(position);
             let event = match response {
                 Ok(mut response) => {
-                    drop_unreadable(response.headers_mut());
+                    strip_invalid_details(response.headers_mut());
                     span.record("outcome", "response");
                     Event::Response(in_flight, response)
                 }
@@ -134,7 +134,7 @@ impl Attempts {
             // Only an attempt that began before the winner has shown that its endpoint is slower.
             let had_more_time = in_flight.context().started < winner.context().started;
             in_flight.end(if had_more_time {
-                Outcome::Overtaken
+                Outcome::Superseded
             } else {
                 Outcome::Abandoned
             });

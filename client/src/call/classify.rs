@@ -6,29 +6,29 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tonic::Code;
 use trimtab_proto::requests::{self, Status};
 
-use crate::call::deadline::Limit;
+use crate::call::deadline::CallDeadline;
 use crate::endpoint::Outcome;
 
 /// The header or trailer that has the gRPC status.
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Converts the gRPC status in headers or trailers.
-fn grpc_status(headers: &HeaderMap, limit: Option<Limit>) -> Option<Status> {
+fn grpc_status(headers: &HeaderMap, limit: Option<CallDeadline>) -> Option<Status> {
     let status = match grpc_code(headers)? {
         // Some servers, for example tonic's, return this code when the deadline is exceeded.
-        Code::Cancelled if limit.is_some_and(|limit| limit.is_reached()) => Status::TIMEOUT,
+        Code::Cancelled if limit.is_some_and(|limit| limit.has_expired()) => Status::TIMEOUT,
         code => Status::grpc(code as u16),
     };
     Some(status)
 }
 
-fn outcome_of(status: Status) -> Outcome {
+fn classify_status(status: Status) -> Outcome {
     match status.outcome() {
         _ if status.is_overload() => Outcome::Overloaded,
         requests::Outcome::Success | requests::Outcome::Redirect => Outcome::Success,
         requests::Outcome::ClientError => Outcome::ClientError,
         requests::Outcome::Failure => Outcome::Failure,
-        requests::Outcome::Cancelled => Outcome::Cancelled,
+        requests::Outcome::Canceled => Outcome::Canceled,
     }
 }
 
@@ -42,10 +42,13 @@ pub(crate) fn grpc_code(headers: &HeaderMap) -> Option<Code> {
 /// Replaces CANCELLED by DEADLINE_EXCEEDED if the deadline was reached. Some servers, for example
 /// tonic's, end a call with CANCELLED when its deadline is exceeded. This can happen shortly before
 /// this process notices the deadline. gRPC defines DEADLINE_EXCEEDED for that.
-pub(crate) fn correct_late_status(headers: &mut HeaderMap, limit: Option<Limit>) {
+pub(crate) fn map_cancel_to_deadline_exceeded(
+    headers: &mut HeaderMap,
+    limit: Option<CallDeadline>,
+) {
     if let Some(limit) = limit
         && grpc_code(headers) == Some(Code::Cancelled)
-        && limit.is_reached()
+        && limit.has_expired()
     {
         headers.insert(
             GRPC_STATUS,
@@ -65,7 +68,7 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 pub(crate) fn response_head(
     code: StatusCode,
     headers: &HeaderMap,
-    limit: Option<Limit>,
+    limit: Option<CallDeadline>,
 ) -> (Status, Option<Outcome>) {
     // An HTTP status of 5xx is a failure, whatever gRPC status comes with it.
     let grpc = if code.is_server_error() {
@@ -76,7 +79,7 @@ pub(crate) fn response_head(
     let status = grpc.unwrap_or_else(|| Status::http(code.as_u16()));
 
     let is_final = grpc.is_some() || code.as_u16() >= 400;
-    (status, is_final.then(|| outcome_of(status)))
+    (status, is_final.then(|| classify_status(status)))
 }
 
 /// The status and the outcome of a complete response, if its `head` did not decide them.
@@ -84,7 +87,7 @@ pub(crate) fn response_end(
     head: Status,
     trailers: Option<&HeaderMap>,
     is_grpc: bool,
-    limit: Option<Limit>,
+    limit: Option<CallDeadline>,
 ) -> (Status, Outcome) {
     let status = match trailers.and_then(|trailers| grpc_status(trailers, limit)) {
         Some(status) => status,
@@ -92,7 +95,7 @@ pub(crate) fn response_end(
         None if is_grpc => Status::BROKEN,
         None => head,
     };
-    (status, outcome_of(status))
+    (status, classify_status(status))
 }
 
 #[cfg(test)]
@@ -101,7 +104,7 @@ mod tests {
     use http::Response;
     use std::time::Duration;
 
-    fn answer(status: u16, grpc: Option<Code>) -> Response<()> {
+    fn build_response(status: u16, grpc: Option<Code>) -> Response<()> {
         let mut response = Response::builder().status(status);
         if let Some(code) = grpc {
             response = response.header(GRPC_STATUS, code as i32);
@@ -111,12 +114,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_at_the_deadline_is_deadline_exceeded() {
-        for (left_ms, expected) in [(5, Code::DeadlineExceeded), (500, Code::Cancelled)] {
-            let mut headers = answer(200, Some(Code::Cancelled)).headers().clone();
-            let left = Duration::from_millis(left_ms);
-            correct_late_status(
+        for (remaining_ms, expected) in [(5, Code::DeadlineExceeded), (500, Code::Cancelled)] {
+            let mut headers = build_response(200, Some(Code::Cancelled)).headers().clone();
+            let remaining = Duration::from_millis(remaining_ms);
+            map_cancel_to_deadline_exceeded(
                 &mut headers,
-                Limit::earliest(&HeaderMap::new(), None, Some(left)),
+                CallDeadline::earliest(&HeaderMap::new(), None, Some(remaining)),
             );
             assert_eq!(grpc_code(&headers), Some(expected));
         }
@@ -134,7 +137,7 @@ mod tests {
             (200, Some(Code::Ok), Some(Outcome::Success)),
             (200, Some(Code::Unimplemented), Some(Outcome::ClientError)),
         ] {
-            let response = answer(status, code);
+            let response = build_response(status, code);
             let (_, outcome) = response_head(response.status(), response.headers(), None);
             assert_eq!(outcome, expected, "{status} {code:?}");
         }

@@ -14,10 +14,10 @@ const DIGITS_MAX: usize = 8;
 const AMOUNT_MAX: u128 = 99_999_999;
 
 /// The possible difference between the timers of this process and of an instance.
-const CLOCKS_APART: Duration = Duration::from_millis(10);
+const TIMER_TOLERANCE: Duration = Duration::from_millis(10);
 
 /// Replaces a deadline that is too late to be represented.
-const DECADES: Duration = Duration::from_secs(60 * 60 * 24 * 365 * 30);
+const FAR_FUTURE: Duration = Duration::from_secs(60 * 60 * 24 * 365 * 30);
 
 /// The deadline of a call. Put it into the extensions of a request. If the request also
 /// has a [trusted](crate::BalancerBuilder::untrusted_requests) `grpc-timeout` header, the earlier
@@ -29,7 +29,7 @@ pub struct Deadline(Instant);
 
 /// The time limit of one call.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limit {
+pub(crate) struct CallDeadline {
     pub(crate) after: Duration,
     pub(crate) end: Instant,
 }
@@ -52,14 +52,14 @@ impl Deadline {
     }
 
     /// The remaining time. It is zero after the deadline.
-    pub fn left(self) -> Duration {
+    pub fn remaining(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 }
 
 // === impl Limit ===
 
-impl Limit {
+impl CallDeadline {
     /// Returns the earliest of the header, the request's extension and the balancer's time limit.
     pub(crate) fn earliest(
         headers: &HeaderMap,
@@ -82,33 +82,33 @@ impl Limit {
     }
 
     /// Whether the deadline is reached, or may be reached by the clock of the instance.
-    pub(crate) fn is_reached(&self) -> bool {
-        self.end.saturating_duration_since(Instant::now()) <= CLOCKS_APART
+    pub(crate) fn has_expired(&self) -> bool {
+        self.end.saturating_duration_since(Instant::now()) <= TIMER_TOLERANCE
     }
 
     /// Writes the remaining time into the headers of an attempt.
     pub(crate) fn write(&self, headers: &mut HeaderMap, now: Instant) {
-        let left = self.end.saturating_duration_since(now);
-        if let Ok(value) = HeaderValue::try_from(format_timeout(left)) {
+        let remaining = self.end.saturating_duration_since(now);
+        if let Ok(value) = HeaderValue::try_from(format_timeout(remaining)) {
             headers.insert(GRPC_TIMEOUT, value);
         }
     }
 }
 
 fn later(now: Instant, time: Duration) -> Instant {
-    now.checked_add(time).unwrap_or(now + DECADES)
+    now.checked_add(time).unwrap_or(now + FAR_FUTURE)
 }
 
 /// Formats a duration in the finest unit in which it fits.
-fn format_timeout(left: Duration) -> String {
+fn format_timeout(remaining: Duration) -> String {
     let units = [
-        (left.as_micros(), "u"),
-        (left.as_millis(), "m"),
-        (u128::from(left.as_secs()), "S"),
-        (u128::from(left.as_secs() / 60), "M"),
+        (remaining.as_micros(), "u"),
+        (remaining.as_millis(), "m"),
+        (u128::from(remaining.as_secs()), "S"),
+        (u128::from(remaining.as_secs() / 60), "M"),
     ];
     let fits = units.into_iter().find(|(amount, _)| *amount <= AMOUNT_MAX);
-    let (amount, unit) = fits.unwrap_or((u128::from(left.as_secs() / 3_600), "H"));
+    let (amount, unit) = fits.unwrap_or((u128::from(remaining.as_secs() / 3_600), "H"));
     format!("{}{unit}", amount.min(AMOUNT_MAX))
 }
 
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn time_left_is_written_in_the_finest_unit_that_fits() {
-        for (left, expected) in [
+        for (remaining, expected) in [
             (Duration::ZERO, "0u"),
             (Duration::from_micros(1_500), "1500u"),
             (Duration::from_secs(99), "99000000u"),
@@ -167,7 +167,7 @@ mod tests {
             (Duration::from_secs(6_000_000_000), "1666666H"),
             (Duration::MAX, "99999999H"),
         ] {
-            assert_eq!(format_timeout(left), expected);
+            assert_eq!(format_timeout(remaining), expected);
         }
     }
 
@@ -175,18 +175,18 @@ mod tests {
     async fn earliest_limit_counts_and_attempts_have_the_time_left() {
         let now = Instant::now();
         let hour = Deadline::after(Duration::from_secs(3_600));
-        let told = |limit: &Limit, now| {
+        let propagated = |limit: &CallDeadline, now| {
             let mut headers = headers("2S");
             limit.write(&mut headers, now);
             headers.get(GRPC_TIMEOUT).cloned().unwrap()
         };
-        let by_header = Limit::earliest(&headers("2S"), Some(&hour), None).unwrap();
-        assert_eq!(told(&by_header, now), "2000000u");
+        let by_header = CallDeadline::earliest(&headers("2S"), Some(&hour), None).unwrap();
+        assert_eq!(propagated(&by_header, now), "2000000u");
         let later = now + Duration::from_millis(500);
-        assert_eq!(told(&by_header, later), "1500000u");
+        assert_eq!(propagated(&by_header, later), "1500000u");
         let second = Some(Duration::from_secs(1));
-        let by_builder = Limit::earliest(&headers("2S"), Some(&hour), second).unwrap();
-        assert_eq!(told(&by_builder, now), "1000000u");
-        assert!(Limit::earliest(&HeaderMap::new(), None, None).is_none());
+        let by_builder = CallDeadline::earliest(&headers("2S"), Some(&hour), second).unwrap();
+        assert_eq!(propagated(&by_builder, now), "1000000u");
+        assert!(CallDeadline::earliest(&HeaderMap::new(), None, None).is_none());
     }
 }

@@ -16,7 +16,7 @@ use trimtab_client_core::load_report::Upload;
 /// The body of a request. A single message can be sent again. A stream of messages cannot.
 pub(crate) enum RequestBody {
     /// The whole body. `None` if it is empty.
-    Whole(Option<Bytes>),
+    Buffered(Option<Bytes>),
     /// A body that can be read only once.
     Stream {
         /// `None` once it has been sent.
@@ -26,7 +26,7 @@ pub(crate) enum RequestBody {
 }
 
 /// A streamed body that records its stalls and errors.
-struct Tracked {
+struct TrackedBody {
     inner: Body,
     upload: Arc<Upload>,
     tracks_stalls: bool,
@@ -36,7 +36,7 @@ impl RequestBody {
     /// Polls the body once or twice, to find out whether it is complete.
     pub(crate) fn new(mut body: Body, tracks_stalls: bool) -> Self {
         if body.is_end_stream() {
-            return Self::Whole(None);
+            return Self::Buffered(None);
         }
 
         // A waker that does nothing is enough. A body that is not ready is polled again when it is
@@ -47,7 +47,7 @@ impl RequestBody {
             return Self::stream(body, tracks_stalls);
         };
         let Some(first) = first else {
-            return Self::Whole(None);
+            return Self::Buffered(None);
         };
 
         let second = match &first {
@@ -55,7 +55,7 @@ impl RequestBody {
             _ => Poll::Pending,
         };
         match (first, second) {
-            (Ok(frame), Poll::Ready(None)) => Self::Whole(frame.into_data().ok()),
+            (Ok(frame), Poll::Ready(None)) => Self::Buffered(frame.into_data().ok()),
             (first, second) => {
                 // The body is a stream, so the frames that were read are put back in front of it.
                 let second = match second {
@@ -72,7 +72,7 @@ impl RequestBody {
 
     fn stream(inner: Body, tracks_stalls: bool) -> Self {
         let upload = Arc::new(Upload::default());
-        let tracked = Tracked {
+        let tracked = TrackedBody {
             inner,
             upload: Arc::clone(&upload),
             tracks_stalls,
@@ -87,8 +87,8 @@ impl RequestBody {
     /// Returns the body for the next attempt. `None` if it was sent and cannot be sent again.
     pub(crate) fn take(&mut self) -> Option<Body> {
         match self {
-            Self::Whole(None) => Some(Body::empty()),
-            Self::Whole(Some(data)) => Some(Body::new(Full::new(data.clone()))),
+            Self::Buffered(None) => Some(Body::empty()),
+            Self::Buffered(Some(data)) => Some(Body::new(Full::new(data.clone()))),
             Self::Stream { body, .. } => body.take(),
         }
     }
@@ -106,7 +106,7 @@ impl RequestBody {
     }
 }
 
-impl http_body::Body for Tracked {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -14,12 +14,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use trimtab_proto::requests;
 
 use crate::call::classify::{self, is_grpc};
-use crate::call::deadline::Limit;
-use crate::call::status_details::drop_unreadable;
-use crate::endpoint::failure::outcome_of_error;
+use crate::call::deadline::CallDeadline;
+use crate::call::status_details::strip_invalid_details;
+use crate::endpoint::failure::classify_error;
 use crate::endpoint::{Connection, InFlight, Outcome};
 use crate::error::Error;
-use crate::error::with_causes;
+use crate::error::error_chain;
 use crate::service::ServiceChannel;
 
 /// The body of a response. The call counts as in flight until the body has ended or is dropped.
@@ -34,7 +34,7 @@ pub struct ResponseBody {
     /// Whether this is a gRPC response, which ends with a status in its trailers.
     is_grpc: bool,
     version: Version,
-    limit: Option<Limit>,
+    limit: Option<CallDeadline>,
     /// The timer for `limit`. It is created only when the caller must wait for the body, because
     /// most bodies arrive with the headers.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -46,7 +46,7 @@ impl ResponseBody {
         head: &response::Parts,
         channel: Arc<ServiceChannel>,
         mut in_flight: InFlight,
-        limit: Option<Limit>,
+        limit: Option<CallDeadline>,
     ) -> Self {
         // Many HTTP callers look only at the status, and drop the body. Such a call must count as a
         // success, and not as cancelled.
@@ -108,7 +108,7 @@ impl ResponseBody {
 
     /// Ends the call with the status in its trailers.
     fn on_trailers(&mut self, trailers: &mut HeaderMap) {
-        drop_unreadable(trailers);
+        strip_invalid_details(trailers);
         let Some(in_flight) = &mut self.in_flight else {
             return;
         };
@@ -117,7 +117,7 @@ impl ResponseBody {
         let head = in_flight.call.status;
         let (status, outcome) =
             classify::response_end(head, Some(trailers), self.is_grpc, self.limit);
-        classify::correct_late_status(trailers, self.limit);
+        classify::map_cancel_to_deadline_exceeded(trailers, self.limit);
         self.end_with(status, outcome);
     }
 
@@ -146,7 +146,11 @@ impl ResponseBody {
 
     /// Whether the deadline was exceeded. The process may still wait for the body, or the caller
     /// may read more slowly than the data arrives.
-    fn is_late(&mut self, polled: &Poll<Option<PolledFrame>>, cx: &mut Context<'_>) -> bool {
+    fn is_past_deadline(
+        &mut self,
+        polled: &Poll<Option<PolledFrame>>,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let Some(limit) = self.limit else {
             return false;
         };
@@ -162,10 +166,10 @@ impl ResponseBody {
     }
 
     /// Ends the call. Returns the error for an exceeded deadline.
-    fn end_late(&mut self, status: requests::Status, outcome: Outcome) -> Error {
+    fn end_with_timeout(&mut self, status: requests::Status, outcome: Outcome) -> Error {
         let address = self.address();
         let service = self.channel.service();
-        let error = Error::Deadline {
+        let error = Error::DeadlineExceeded {
             waiting_for: format!("the rest of the response of {service} at {address}"),
             after: self
                 .limit
@@ -177,8 +181,8 @@ impl ResponseBody {
     }
 
     /// Ends the call. Returns the error for an incomplete response.
-    fn end_broken(&mut self, outcome: Outcome, reason: String) -> Error {
-        let broken = Error::Broken {
+    fn end_with_error(&mut self, outcome: Outcome, reason: String) -> Error {
+        let broken = Error::Transport {
             service: self.channel.service().to_string(),
             address: self.address(),
             reason,
@@ -201,12 +205,14 @@ impl Body for ResponseBody {
         let this = &mut *self;
         let polled = Pin::new(&mut this.inner).poll_frame(cx);
 
-        if this.is_late(&polled, cx) {
+        if this.is_past_deadline(&polled, cx) {
             let error = match polled {
                 // The instance has not sent the rest in time.
-                Poll::Pending => this.end_late(requests::Status::TIMEOUT, Outcome::Failure),
+                Poll::Pending => this.end_with_timeout(requests::Status::TIMEOUT, Outcome::Failure),
                 // Data is there, so the instance is not blamed. The caller may read too slowly.
-                Poll::Ready(_) => this.end_late(requests::Status::STREAM_CLOSED, Outcome::Success),
+                Poll::Ready(_) => {
+                    this.end_with_timeout(requests::Status::STREAM_CLOSED, Outcome::Success)
+                }
             };
             return Poll::Ready(Some(Err(error)));
         }
@@ -221,17 +227,17 @@ impl Body for ResponseBody {
                 Some(Ok(frame))
             }
             Some(Err(error)) => {
-                let outcome = match outcome_of_error(&error, this.version) {
+                let outcome = match classify_error(&error, this.version) {
                     Outcome::ConnectionLost => Outcome::ConnectionLost,
                     _ => Outcome::Failure,
                 };
-                Some(Err(this.end_broken(outcome, with_causes(&error))))
+                Some(Err(this.end_with_error(outcome, error_chain(&error))))
             }
             // If the server breaks off without an error, hyper ends the body as if it were
             // complete. With gRPC this can be noticed, because no status has ended the call.
             None if this.is_grpc && this.in_flight.is_some() && this.outcome.is_none() => {
                 let reason = "the response ended without a status".to_owned();
-                Some(Err(this.end_broken(Outcome::Failure, reason)))
+                Some(Err(this.end_with_error(Outcome::Failure, reason)))
             }
             None => {
                 if let Some(in_flight) = &mut this.in_flight {

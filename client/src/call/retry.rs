@@ -96,15 +96,15 @@ impl RetryPolicy {
     /// are measured over the last 10 seconds. The default is 20 percent and 10 per second.
     #[must_use]
     pub fn budget(self, percent: u16, per_second: u16) -> Self {
-        let part = f32::from(percent) / 100.0;
-        let budget = TpsBudget::new(Duration::from_secs(10), u32::from(per_second), part);
+        let ratio = f32::from(percent) / 100.0;
+        let budget = TpsBudget::new(Duration::from_secs(10), u32::from(per_second), ratio);
         Self {
             budget: Arc::new(budget),
             ..self
         }
     }
 
-    pub(crate) fn retries<B>(&self, response: &Response<B>) -> bool {
+    pub(crate) fn is_retryable<B>(&self, response: &Response<B>) -> bool {
         let code = grpc_code(response.headers()).unwrap_or(match response.status() {
             StatusCode::INTERNAL_SERVER_ERROR => Code::Internal,
             StatusCode::BAD_GATEWAY
@@ -142,14 +142,14 @@ mod tests {
     fn responses_that_blame_the_instance_are_retried_by_default() {
         let policy = RetryPolicy::default();
         for code in [Code::Unavailable, Code::Internal, Code::Unknown] {
-            assert!(policy.retries(&response(200, Some(code))), "{code:?}");
+            assert!(policy.is_retryable(&response(200, Some(code))), "{code:?}");
         }
         for code in [Code::Ok, Code::ResourceExhausted, Code::InvalidArgument] {
-            assert!(!policy.retries(&response(200, Some(code))), "{code:?}");
+            assert!(!policy.is_retryable(&response(200, Some(code))), "{code:?}");
         }
         for status in 200..600 {
             let expected = [500, 502, 503, 504].contains(&status);
-            assert_eq!(policy.retries(&response(status, None)), expected);
+            assert_eq!(policy.is_retryable(&response(status, None)), expected);
         }
     }
 

@@ -10,14 +10,14 @@ const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 ///
 /// tonic 0.14 panics on unreadable details, in the task that waits for the response
 /// (grpc/grpc-rust, pull request 2618).
-pub(crate) fn drop_unreadable(headers: &mut HeaderMap) {
-    if headers.contains_key(&DETAILS) && !are_readable(headers) {
+pub(crate) fn strip_invalid_details(headers: &mut HeaderMap) {
+    if headers.contains_key(&DETAILS) && !has_valid_details(headers) {
         headers.remove(&DETAILS);
     }
 }
 
 /// Whether tonic can read the details. It reads the first value.
-fn are_readable(headers: &HeaderMap) -> bool {
+fn has_valid_details(headers: &HeaderMap) -> bool {
     let mut details = HeaderMap::new();
     details.extend(headers.get(&DETAILS).cloned().map(|first| (DETAILS, first)));
     let details = MetadataMap::from_headers(details);
@@ -30,13 +30,13 @@ mod tests {
     use super::*;
 
     /// Whether the details are kept.
-    fn stays(details: &[&str]) -> bool {
+    fn is_preserved(details: &[&str]) -> bool {
         let mut headers = HeaderMap::new();
         for one in details {
             headers.append(DETAILS, one.parse().unwrap());
         }
         headers.append("grpc-status", "14".parse().unwrap());
-        drop_unreadable(&mut headers);
+        strip_invalid_details(&mut headers);
         // This must not panic.
         let status = tonic::Status::from_header_map(&headers).unwrap();
         assert_eq!(status.code(), tonic::Code::Unavailable);
@@ -45,9 +45,9 @@ mod tests {
 
     #[test]
     fn valid_status_details_are_kept_and_others_removed() {
-        assert!(!stays(&[]));
+        assert!(!is_preserved(&[]));
         for good in ["", "AAEC", "AAE", "AAE=", "AA", "AA=="] {
-            assert!(stays(&[good]), "{good:?}");
+            assert!(is_preserved(&[good]), "{good:?}");
         }
         for bad in [
             "!",
@@ -60,9 +60,9 @@ mod tests {
             "A===",
             "-_-_",
         ] {
-            assert!(!stays(&[bad]), "{bad:?}");
+            assert!(!is_preserved(&[bad]), "{bad:?}");
         }
-        assert!(!stays(&["!", "AAEC"]));
-        assert!(stays(&["AAEC", "!"]));
+        assert!(!is_preserved(&["!", "AAEC"]));
+        assert!(is_preserved(&["AAEC", "!"]));
     }
 }

@@ -19,10 +19,10 @@ use tokio::time::interval;
 use tonic::body::Body;
 use trimtab_client_core::balance::endpoint_stats::EndpointStats;
 
-use crate::endpoint::error::Loss;
+use crate::endpoint::error::CloseReason;
 use crate::endpoint::failure::{Failure, PendingResponse};
 use crate::endpoint::http2::{Http2, Spawner};
-use crate::endpoint::open_connections::{Counted, are_too_many};
+use crate::endpoint::open_connections::{ConnectionGuard, is_at_soft_limit};
 
 /// The maximum number of connections from one process to one endpoint that take calls.
 const CONNECTIONS_MAX: usize = 8;
@@ -56,11 +56,11 @@ struct State {
     connections: Vec<Connection>,
     next_id: u64,
     /// The reason why the last connection ended.
-    last_end: Loss,
+    last_close_reason: CloseReason,
     /// Whether a request was sent since the last [`ConnectionSet::take_was_used`].
     was_used: bool,
     /// Whether a call began since the last [`ConnectionSet::tick`].
-    was_called: bool,
+    used_since_tick: bool,
 }
 
 #[derive(Debug)]
@@ -75,17 +75,17 @@ struct Connection {
     /// The number of concurrent calls that the server allows.
     limit: u32,
     idle_seconds: u32,
-    _counted: Counted,
+    _guard: ConnectionGuard,
 }
 
 /// What an endpoint needs to take more calls.
-enum Need {
+enum Demand {
     /// There is a free stream, or another connection would not help or is not allowed.
     Nothing,
     /// All streams are in use, and an additional connection is allowed.
     Streams,
     /// The last connection was lost.
-    Connection(Loss),
+    Connection(CloseReason),
 }
 
 /// One stream of a connection, for one call. Dropping it frees the stream.
@@ -135,7 +135,7 @@ impl ConnectionSet {
             });
             let ended = ended.await;
 
-            set.retire(id, Loss::from_result(ended));
+            set.retire(id, CloseReason::from_result(ended));
             // Dropping `requests` returns the unsent requests to their calls, which try again. The
             // connection is retired first, so that they do not pick it a second time.
             drop(requests);
@@ -146,7 +146,7 @@ impl ConnectionSet {
         self.change(|state| {
             let id = state.next_id;
             state.next_id += 1;
-            if are_too_many() {
+            if is_at_soft_limit() {
                 state.abort_retired();
             }
             state.connections.push(Connection {
@@ -156,7 +156,7 @@ impl ConnectionSet {
                 requests: 0,
                 limit: u32::try_from(limit).unwrap_or(u32::MAX),
                 idle_seconds: 0,
-                _counted: Counted::new(),
+                _guard: ConnectionGuard::new(),
             });
             id
         })
@@ -169,12 +169,12 @@ impl ConnectionSet {
     }
 
     /// Sends no more calls to a connection. Calls in flight may continue.
-    fn retire(&self, id: u64, reason: Loss) {
+    fn retire(&self, id: u64, reason: CloseReason) {
         self.change(|state| {
             let mut connections = state.connections.iter_mut();
             let connection = connections.find(|connection| connection.id == id);
             if connection.is_some_and(|connection| connection.sender.take().is_some()) {
-                state.last_end = reason;
+                state.last_close_reason = reason;
             }
         });
     }
@@ -190,7 +190,7 @@ impl ConnectionSet {
         let sender = connection.sender.clone()?;
 
         connection.requests += 1;
-        state.was_called = true;
+        state.used_since_tick = true;
         state.was_used = true;
         self.publish(&state);
         drop(state);
@@ -209,7 +209,7 @@ impl ConnectionSet {
     }
 
     /// Waits until no connection accepts requests.
-    pub(crate) async fn until_disconnected(&self) {
+    pub(crate) async fn wait_until_disconnected(&self) {
         while self.state().open().next().is_some() {
             self.exhausted.notified().await;
         }
@@ -217,13 +217,13 @@ impl ConnectionSet {
 
     /// Waits until the endpoint needs another connection. Returns the reason why the last
     /// connection ended. Returns `None` if there are connections and all their streams are in use.
-    pub(crate) async fn connection_needed(&self) -> Option<Loss> {
+    pub(crate) async fn connection_needed(&self) -> Option<CloseReason> {
         loop {
-            let need = self.state().need();
-            match need {
-                Need::Nothing => self.exhausted.notified().await,
-                Need::Streams => return None,
-                Need::Connection(last_end) => return Some(last_end),
+            let demand = self.state().demand();
+            match demand {
+                Demand::Nothing => self.exhausted.notified().await,
+                Demand::Streams => return None,
+                Demand::Connection(last_close_reason) => return Some(last_close_reason),
             }
         }
     }
@@ -245,13 +245,13 @@ impl ConnectionSet {
     }
 
     /// Ends all connections at once, with the calls on them.
-    pub(crate) fn abort(&self, reason: Loss) {
+    pub(crate) fn abort(&self, reason: CloseReason) {
         self.change(|state| {
             for connection in &mut state.connections {
                 connection.sender = None;
                 connection.spawner.abort();
             }
-            state.last_end = reason;
+            state.last_close_reason = reason;
         });
     }
 
@@ -277,7 +277,7 @@ impl ConnectionSet {
                 }
             }
 
-            std::mem::take(&mut state.was_called) || has_requests
+            std::mem::take(&mut state.used_since_tick) || has_requests
         })
     }
 
@@ -344,14 +344,16 @@ impl State {
         }
     }
 
-    fn need(&self) -> Need {
+    fn demand(&self) -> Demand {
         // A connection with a limit of 0 does not count as full. Its server would allow no stream
         // on an additional connection either.
         let is_full = |connection: &Connection| connection.limit > 0 && connection.free() == 0;
         match self.open().count() {
-            0 => Need::Connection(self.last_end.clone()),
-            1..CONNECTIONS_MAX if self.open().all(is_full) && !are_too_many() => Need::Streams,
-            _ => Need::Nothing,
+            0 => Demand::Connection(self.last_close_reason.clone()),
+            1..CONNECTIONS_MAX if self.open().all(is_full) && !is_at_soft_limit() => {
+                Demand::Streams
+            }
+            _ => Demand::Nothing,
         }
     }
 }
@@ -416,13 +418,13 @@ mod tests {
         let (set, stats) = set();
         let connection = connect(&set, 0).await;
         assert_eq!((free(&set), stats.is_available()), (0, false));
-        assert!(matches!(set.state().need(), Need::Nothing));
+        assert!(matches!(set.state().demand(), Demand::Nothing));
         set.set_limit(connection, 2);
         let first = set.acquire().unwrap();
         assert!(stats.is_available());
         let second = set.acquire().unwrap();
         assert_eq!((free(&set), stats.is_available()), (0, false));
-        assert!(matches!(set.state().need(), Need::Streams));
+        assert!(matches!(set.state().demand(), Demand::Streams));
         set.set_limit(connection, 1);
         drop(first);
         assert_eq!((free(&set), stats.is_available()), (0, false));
@@ -448,8 +450,8 @@ mod tests {
         let (set, stats) = set();
         let lost = connect(&set, 1).await;
         let call = set.acquire().unwrap();
-        set.retire(lost, Loss::Closed);
-        assert!(matches!(set.state().need(), Need::Connection(_)));
+        set.retire(lost, CloseReason::Closed);
+        assert!(matches!(set.state().demand(), Demand::Connection(_)));
         connect(&set, 1).await;
         drop(call);
         assert_eq!((free(&set), stats.is_available()), (1, true));
@@ -466,7 +468,7 @@ mod tests {
             let (sender, requests) = opened.await.unwrap();
             let retired = set.insert(sender, spawner, 1);
             let call = set.acquire().unwrap();
-            set.retire(retired, Loss::Closed);
+            set.retire(retired, CloseReason::Closed);
             peers.push((far, requests, call));
         }
         set.state().abort_retired();

@@ -73,7 +73,7 @@ impl Connector {
     }
 
     /// Applies the connect timeout and the service's concurrency limit to an attempt.
-    pub(super) async fn limit<T>(
+    pub(super) async fn with_limits<T>(
         &self,
         attempt: impl Future<Output = Result<T, ConnectError>>,
     ) -> Result<T, ConnectError> {
@@ -82,11 +82,11 @@ impl Connector {
         let started = Instant::now();
         let limit = self.timeout.get();
         let timed_out = async {
-            sleep_in_steps(ConnectTimeout::FIRST).await;
+            sleep_in_steps(ConnectTimeout::INITIAL).await;
             // A slow attempt continues without its permit, so that dead endpoints can't delay
             // connections to live ones.
             drop(permit);
-            sleep(limit - ConnectTimeout::FIRST).await;
+            sleep(limit - ConnectTimeout::INITIAL).await;
         };
         let result = tokio::select! {
             result = attempt => result,
@@ -139,10 +139,10 @@ impl Connector {
     pub(super) async fn http2(
         &self,
         keepalive: Option<Duration>,
-        heard: &Arc<AtomicBool>,
+        received_data: &Arc<AtomicBool>,
     ) -> Result<Http2, ConnectError> {
         let stream = self.accepted_stream().await?;
-        Ok(http2::open(stream, keepalive, heard).await?)
+        Ok(http2::open(stream, keepalive, received_data).await?)
     }
 
     /// Opens a new HTTP/2 connection, and returns whether the server sends nothing on it.
@@ -151,9 +151,9 @@ impl Connector {
     /// complete its in-flight requests.
     pub(super) async fn is_unresponsive(&self) -> bool {
         let _permit = self.context.attempts.acquire().await;
-        let heard = Arc::default();
+        let received_data = Arc::default();
         tokio::select! {
-            _ = self.http2(None, &heard) => false,
+            _ = self.http2(None, &received_data) => false,
             () = sleep_in_steps(PROBE_TIMEOUT.max(self.timeout.get())) => true,
         }
     }
@@ -175,17 +175,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pause_of_this_process_leaves_the_server_most_of_its_time() {
         let time = Duration::from_secs(2);
-        let begun = Instant::now();
+        let started = Instant::now();
         sleep_in_steps(time).await;
-        assert!(begun.elapsed() >= time);
+        assert!(started.elapsed() >= time);
 
         let waiting = tokio::spawn(sleep_in_steps(time));
         tokio::task::yield_now().await;
         tokio::time::advance(Duration::from_secs(3_600)).await;
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished(), "the server had no time");
-        let begun = Instant::now();
+        let started = Instant::now();
         waiting.await.unwrap();
-        assert!(begun.elapsed() >= time * 3 / 4, "{:?}", begun.elapsed());
+        assert!(started.elapsed() >= time * 3 / 4, "{:?}", started.elapsed());
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct ConnectionContext {
     /// Notified when a saturated endpoint has a free stream again.
     pub(crate) stream_freed: Arc<Notify>,
     /// Notified when an endpoint reaches its limit of consecutive failures.
-    pub(crate) suspicion: Notify,
+    pub(crate) outlier_check: Notify,
     /// The address and cause of the last connection failure, for error messages.
     pub(crate) last_error: Mutex<Option<(Arc<str>, ConnectError)>>,
     pub(crate) attempts: Semaphore,
@@ -61,7 +61,7 @@ impl ConnectionContext {
             runtime,
             changed: Notify::new(),
             stream_freed: Arc::default(),
-            suspicion: Notify::new(),
+            outlier_check: Notify::new(),
             last_error: Mutex::new(None),
             attempts: Semaphore::new(ATTEMPTS_MAX),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),

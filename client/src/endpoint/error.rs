@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tower::BoxError;
 
-use crate::error::with_causes;
+use crate::error::error_chain;
 use crate::registry::failed_attempt::needs_tls;
 use crate::tls::HandshakeError;
 
@@ -16,14 +16,14 @@ pub(crate) enum ConnectError {
     #[error("the address is not host:port")]
     InvalidAddress,
     /// DNS or TCP failed. hyper-util doesn't export the type.
-    #[error("{}", with_causes(&**.0))]
+    #[error("{}", error_chain(&**.0))]
     Tcp(BoxError),
     #[error("no connection within {0:.1?}")]
     Timeout(Duration),
     #[error(transparent)]
     Tls(#[from] HandshakeError),
     #[error(transparent)]
-    Lost(#[from] Loss),
+    Lost(#[from] CloseReason),
     #[error("this process has too many open connections; raise its file limit (ulimit -n)")]
     FileLimit,
     #[error("the instance was removed or became unreachable")]
@@ -32,11 +32,11 @@ pub(crate) enum ConnectError {
 
 /// Why a connection no longer accepts requests.
 #[derive(Clone, Debug, Default, thiserror::Error)]
-pub(crate) enum Loss {
+pub(crate) enum CloseReason {
     #[default]
     #[error("the instance closed the connection")]
     Closed,
-    #[error("the connection broke: {}", with_causes(&**.0))]
+    #[error("the connection broke: {}", error_chain(&**.0))]
     Broken(Arc<hyper::Error>),
     #[error("the instance needs TLS; set TRIMTAB_TLS or ClientBuilder::tls_dir")]
     TlsRequired,
@@ -50,14 +50,14 @@ pub(crate) enum Loss {
     Revoked,
 }
 
-impl Loss {
+impl CloseReason {
     /// Converts the result of hyper's connection future.
     pub(crate) fn from_result(result: hyper::Result<()>) -> Self {
         result.map_or_else(Self::from, |()| Self::Closed)
     }
 }
 
-impl From<hyper::Error> for Loss {
+impl From<hyper::Error> for CloseReason {
     fn from(error: hyper::Error) -> Self {
         if error.source().is_some_and(needs_tls) {
             Self::TlsRequired

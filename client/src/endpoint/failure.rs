@@ -10,7 +10,7 @@ use hyper::client::conn::TrySendError;
 use tonic::body::Body;
 use trimtab_client_core::outcome::Outcome;
 
-use crate::error::with_causes;
+use crate::error::error_chain;
 
 /// A request that was sent. Dropping it before the response arrives cancels it.
 pub(crate) type PendingResponse =
@@ -38,18 +38,18 @@ impl Failure {
         let error = error.into_error();
         let outcome = match unsent {
             Some(_) => Outcome::NotSent,
-            None => outcome_of_error(&error, version),
+            None => classify_error(&error, version),
         };
         Self {
             outcome,
-            reason: with_causes(&error),
+            reason: error_chain(&error),
             unsent,
         }
     }
 }
 
 /// The outcome of a call that ended with this error.
-pub(crate) fn outcome_of_error(error: &hyper::Error, version: Version) -> Outcome {
+pub(crate) fn classify_error(error: &hyper::Error, version: Version) -> Outcome {
     let cause = error.source().and_then(|cause| cause.downcast_ref());
     let Some(cause): Option<&h2::Error> = cause else {
         return if error.is_user() {

@@ -20,14 +20,14 @@ use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use crate::endpoint::error::{ConnectError, Loss};
+use crate::endpoint::error::{CloseReason, ConnectError};
 use crate::endpoint::failure::Failure;
-use crate::endpoint::open_connections::{Counted, are_at_limit, are_too_many};
+use crate::endpoint::open_connections::{ConnectionGuard, is_at_hard_limit, is_at_soft_limit};
 use crate::tls::ClientStream;
 
 /// A connection is closed after this time without a call. Many servers and proxies do that after
 /// a minute, and a request that is sent just then fails.
-const IDLE_MAX: Duration = Duration::from_secs(50);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The number of connections that each endpoint may have even when this process is at its limit.
 const CONNECTIONS_RESERVED: usize = 8;
@@ -38,8 +38,8 @@ const CONNECTS_MAX: usize = 64;
 
 /// At the process's connection limit, a request checks this many times for room, at this interval,
 /// before it tries another endpoint.
-const ROOM_CHECKS: u32 = 10;
-const ROOM_INTERVAL: Duration = Duration::from_millis(100);
+const CAPACITY_CHECKS: u32 = 10;
+const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The connections to one endpoint.
 pub(crate) struct Pool {
@@ -55,7 +55,7 @@ struct State {
     /// The tasks that read and write. Dropping them closes their connections.
     tasks: JoinSet<hyper::Result<()>>,
     /// When the last response arrived, on any connection.
-    answered_at: Option<Instant>,
+    last_response_at: Option<Instant>,
     is_closed: bool,
 }
 
@@ -108,39 +108,39 @@ impl Pool {
     }
 
     /// Waits until another connection may be opened. Hold the permit while connecting.
-    pub(crate) async fn turn_to_connect(&self) -> Result<SemaphorePermit<'_>, ConnectError> {
-        for _ in 0..ROOM_CHECKS {
+    pub(crate) async fn acquire_connect_permit(&self) -> Result<SemaphorePermit<'_>, ConnectError> {
+        for _ in 0..CAPACITY_CHECKS {
             if let Ok(permit) = self.connects.acquire().await
-                && self.has_room()
+                && self.has_capacity()
             {
                 return Ok(permit);
             }
-            sleep(ROOM_INTERVAL).await;
+            sleep(CAPACITY_CHECK_INTERVAL).await;
         }
         Err(ConnectError::FileLimit)
     }
 
     /// Whether another connection may be opened. Without a limit, the calls to one frozen service
     /// would use up the files of this process.
-    fn has_room(&self) -> bool {
-        !are_at_limit() || self.state.lock().tasks.len() < CONNECTIONS_RESERVED
+    fn has_capacity(&self) -> bool {
+        !is_at_hard_limit() || self.state.lock().tasks.len() < CONNECTIONS_RESERVED
     }
 
     /// Whether a response has arrived since this time.
-    pub(crate) fn has_answered_since(&self, time: Instant) -> bool {
-        self.state.lock().answered_at > Some(time)
+    pub(crate) fn has_responded_since(&self, time: Instant) -> bool {
+        self.state.lock().last_response_at > Some(time)
     }
 
     /// Starts HTTP on a new connection.
     pub(crate) async fn open(
         &self,
         stream: ClientStream,
-        counted: Counted,
-    ) -> Result<Connection, Loss> {
+        guard: ConnectionGuard,
+    ) -> Result<Connection, CloseReason> {
         // After an upgrade, the socket outlives the task of the connection. So the socket itself
         // owns the guards that signal its end and count it as open. The closure only holds them.
         let closed = CancellationToken::new();
-        let guards = (closed.clone().drop_guard(), counted);
+        let guards = (closed.clone().drop_guard(), guard);
         let socket = InspectReader::new(stream, move |_| {
             let _guards = &guards;
         });
@@ -170,7 +170,7 @@ impl Pool {
                 return Err(Failure::from_hyper(error, Version::HTTP_11));
             }
         };
-        self.state.lock().answered_at = Some(Instant::now());
+        self.state.lock().last_response_at = Some(Instant::now());
 
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             response.extensions_mut().insert(connection.closed);
@@ -201,7 +201,11 @@ impl Pool {
         const INTERVAL: Duration = Duration::from_secs(1);
         loop {
             sleep(INTERVAL).await;
-            let limit = if are_too_many() { INTERVAL } else { IDLE_MAX };
+            let limit = if is_at_soft_limit() {
+                INTERVAL
+            } else {
+                IDLE_TIMEOUT
+            };
 
             let mut state = self.state.lock();
             state.idle.retain(|idle| idle.since.elapsed() < limit);

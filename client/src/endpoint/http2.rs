@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
-use crate::endpoint::error::Loss;
+use crate::endpoint::error::CloseReason;
 use crate::endpoint::yielding_stream::YieldingStream;
 use crate::tls::ClientStream;
 
@@ -34,23 +34,25 @@ pub(crate) struct Spawner {
     transport: Arc<OnceLock<AbortHandle>>,
 }
 
-/// Opens a connection. Sets `heard` to true at each read from the server.
+/// Opens a connection. Sets `received_data` to true at each read from the server.
 ///
 /// Returns when the server has sent data. The kernel accepts connections for a process that hangs,
 /// but an HTTP/2 server sends its SETTINGS at once.
 pub(crate) async fn open(
     stream: ClientStream,
     keepalive: Option<Duration>,
-    heard: &Arc<AtomicBool>,
-) -> Result<Http2, Loss> {
-    let (greet, greeted) = oneshot::channel();
-    let mut greet = Some(greet);
-    let heard = Arc::clone(heard);
+    received_data: &Arc<AtomicBool>,
+) -> Result<Http2, CloseReason> {
+    let (first_read_tx, first_read_rx) = oneshot::channel();
+    let mut first_read_tx = Some(first_read_tx);
+    let received_data = Arc::clone(received_data);
     let on_read = move |bytes: &[u8]| {
         if !bytes.is_empty() {
-            heard.store(true, Ordering::Relaxed);
+            received_data.store(true, Ordering::Relaxed);
             // Fails if the attempt to connect was cancelled.
-            greet.take().map(|greet| greet.send(()));
+            first_read_tx
+                .take()
+                .map(|first_read_tx| first_read_tx.send(()));
         }
     };
     let stream = YieldingStream::new(stream);
@@ -67,8 +69,8 @@ pub(crate) async fn open(
     tokio::select! {
         // A server that needs TLS sends SETTINGS too.
         biased;
-        ended = &mut requests => Err(Loss::from_result(ended)),
-        Ok(()) = greeted => Ok(Http2 { sender, requests, spawner }),
+        ended = &mut requests => Err(CloseReason::from_result(ended)),
+        Ok(()) = first_read_rx => Ok(Http2 { sender, requests, spawner }),
     }
 }
 

@@ -8,36 +8,36 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::open_files::FILES;
+use crate::open_files::FILE_LIMIT;
 
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
-/// The number of connections above which endpoints get no additional ones: a quarter of [`FILES`].
+/// The number of connections above which endpoints get no additional ones: a quarter of [`FILE_LIMIT`].
 /// The other services and the callers of this process need files too.
-pub(crate) static CONNECTIONS_MAX: LazyLock<usize> = LazyLock::new(|| (*FILES / 4).max(1));
+pub(crate) static CONNECTIONS_MAX: LazyLock<usize> = LazyLock::new(|| (*FILE_LIMIT / 4).max(1));
 
 /// Whether this process has so many connections that additional ones could use up its files.
-pub(crate) fn are_too_many() -> bool {
+pub(crate) fn is_at_soft_limit() -> bool {
     OPEN.load(Ordering::Relaxed) >= *CONNECTIONS_MAX
 }
 
 /// Whether connections to instances use half of the files of this process.
-pub(crate) fn are_at_limit() -> bool {
+pub(crate) fn is_at_hard_limit() -> bool {
     OPEN.load(Ordering::Relaxed) >= CONNECTIONS_MAX.saturating_mul(2)
 }
 
 /// Counts one connection until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Counted(());
+pub(crate) struct ConnectionGuard(());
 
-impl Counted {
+impl ConnectionGuard {
     pub(crate) fn new() -> Self {
         OPEN.fetch_add(1, Ordering::Relaxed);
         Self(())
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         OPEN.fetch_sub(1, Ordering::Relaxed);
     }

@@ -28,7 +28,7 @@ use crate::endpoint::context::{ConnectionContext, Protocol};
 use crate::endpoint::error::ConnectError;
 use crate::endpoint::failure::Failure;
 use crate::endpoint::http1;
-use crate::endpoint::open_connections::Counted;
+use crate::endpoint::open_connections::ConnectionGuard;
 
 /// The connections to one endpoint. They're kept open until [`Subchannel::close`].
 pub(crate) struct Subchannel {
@@ -40,9 +40,9 @@ pub(crate) struct Subchannel {
     http2: Arc<ConnectionSet>,
     http1: Arc<http1::Pool>,
     /// Set on every HTTP/2 read, which shows that the server isn't hung.
-    heard: Arc<AtomicBool>,
+    received_data: Arc<AtomicBool>,
     /// The number of connections lost since the last response.
-    fruitless_connections: AtomicU32,
+    connects_without_response: AtomicU32,
     /// Notified when an HTTP/1.1 response arrives while the endpoint is reconnecting.
     responded: Notify,
     /// The lock also serializes state changes. Picks read the state without it, from `stats`.
@@ -86,8 +86,8 @@ impl Subchannel {
             stats,
             http2: Arc::new(http2),
             http1: Arc::default(),
-            heard: Arc::default(),
-            fruitless_connections: AtomicU32::new(0),
+            received_data: Arc::default(),
+            connects_without_response: AtomicU32::new(0),
             responded: Notify::new(),
             next_attempt: Mutex::new(NextAttempt::AfterBackoff),
             wake: Notify::new(),
@@ -113,7 +113,7 @@ impl Subchannel {
     }
 
     pub(crate) fn record_response(&self) {
-        self.fruitless_connections.store(0, Ordering::Relaxed);
+        self.connects_without_response.store(0, Ordering::Relaxed);
 
         let is_http1 = matches!(self.context.protocol, Protocol::Http1 { .. });
         if is_http1 && self.state() == ConnectionState::Reconnecting {
@@ -122,8 +122,8 @@ impl Subchannel {
     }
 
     /// Triggers outlier detection, because consecutive failures have reached their limit.
-    pub(crate) fn suspect(&self) {
-        self.context.suspicion.notify_one();
+    pub(crate) fn request_outlier_check(&self) {
+        self.context.outlier_check.notify_one();
     }
 
     /// Takes the endpoint out of rotation until a probe succeeds. HTTP/2 doesn't need this, because
@@ -172,29 +172,29 @@ impl Subchannel {
         let _turn = tokio::select! {
             biased;
             idle = self.http1.next_idle() => return Ok(idle),
-            turn = self.http1.turn_to_connect() => turn?,
+            turn = self.http1.acquire_connect_permit() => turn?,
         };
         if !self.stats.is_connected() {
             return Err(ConnectError::Withdrawn);
         }
 
-        let connect = Arc::clone(self).connect_http1(Counted::new());
+        let connect = Arc::clone(self).connect_http1(ConnectionGuard::new());
         let task = AbortOnDropHandle::new(self.context.runtime.spawn(connect));
         task.await.unwrap_or(Err(ConnectError::Withdrawn))
     }
 
     async fn connect_http1(
         self: Arc<Self>,
-        counted: Counted,
+        guard: ConnectionGuard,
     ) -> Result<http1::Connection, ConnectError> {
         let started = Instant::now();
-        let stream = self.connector.limit(self.connector.stream()).await;
+        let stream = self.connector.with_limits(self.connector.stream()).await;
 
         // A busy server with a short accept queue drops some connections while it keeps serving.
-        if stream.is_err() && !self.http1.has_answered_since(started) {
+        if stream.is_err() && !self.http1.has_responded_since(started) {
             self.report_unreachable();
         }
-        Ok(self.http1.open(stream?, counted).await?)
+        Ok(self.http1.open(stream?, guard).await?)
     }
 
     fn set_state(&self, state: ConnectionState) {

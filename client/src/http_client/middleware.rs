@@ -21,8 +21,8 @@ use tower_http::follow_redirect::{FollowRedirect, RequestUri};
 use crate::balancer::BalancerBuilder;
 use crate::call::response_body::ResponseBody;
 use crate::error::Error;
-use crate::http_client::redirect::{WithinService, to_service_uri};
-use crate::http_client::service::{HttpService, Settings, service_of};
+use crate::http_client::redirect::{SameServicePolicy, to_service_uri};
+use crate::http_client::service::{HttpService, Settings, service_from_host};
 
 /// Sends requests for `http://SERVICE.trimtab/` to that service's instances, and passes all other
 /// hosts on to reqwest. Created by
@@ -66,7 +66,12 @@ impl Middleware for HttpMiddleware {
         extensions: &mut Extensions,
         next: Next<'_>,
     ) -> reqwest_middleware::Result<Response> {
-        if request.url().host_str().and_then(service_of).is_none() {
+        if request
+            .url()
+            .host_str()
+            .and_then(service_from_host)
+            .is_none()
+        {
             return next.run(request, extensions).await;
         }
 
@@ -119,11 +124,11 @@ impl HttpMiddleware {
         };
         let started = Instant::now();
         let send_once = service_fn(|request: http::Request<Body>| {
-            let left = timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
-            service.send(request.map(tonic::body::Body::new), left)
+            let remaining = timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
+            service.send(request.map(tonic::body::Body::new), remaining)
         });
 
-        let policy = WithinService::new(&request, self.follows_redirects);
+        let policy = SameServicePolicy::new(&request, self.follows_redirects);
         let response = FollowRedirect::with_policy(send_once, policy).oneshot(request);
         to_reqwest(response.await?, &uri, url)
     }

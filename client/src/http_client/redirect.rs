@@ -14,7 +14,7 @@ const REDIRECTS_MAX: usize = 10;
 /// A redirect to another host is an error. Following it could leak credentials, and returning it
 /// would pass `error_for_status` although the request was never processed.
 #[derive(Clone)]
-pub(super) struct WithinService {
+pub(super) struct SameServicePolicy {
     is_enabled: bool,
     followed: usize,
     service: Uri,
@@ -22,7 +22,7 @@ pub(super) struct WithinService {
     virtual_host: Option<Authority>,
 }
 
-impl WithinService {
+impl SameServicePolicy {
     pub(super) fn new(request: &Request<Body>, is_enabled: bool) -> Self {
         let host = request.headers().get(HOST);
         Self {
@@ -34,7 +34,7 @@ impl WithinService {
     }
 }
 
-impl Policy<Body, Error> for WithinService {
+impl Policy<Body, Error> for SameServicePolicy {
     fn redirect(&mut self, attempt: &Attempt<'_>) -> Result<Action, Error> {
         if !self.is_enabled {
             return Ok(Action::Stop);

@@ -212,7 +212,7 @@ impl Settings {
 }
 
 /// Returns the service that a lowercase host names, if any.
-pub(super) fn service_of(host: &str) -> Option<&str> {
+pub(super) fn service_from_host(host: &str) -> Option<&str> {
     host.trim_end_matches('.').strip_suffix(SUFFIX)
 }
 
@@ -220,7 +220,7 @@ pub(super) fn service_of(host: &str) -> Option<&str> {
 /// a URL can contain a secret.
 fn service_name(uri: &Uri) -> Result<String, Error> {
     let mut host = uri.host().unwrap_or_default().to_ascii_lowercase();
-    let length = service_of(&host).map_or(0, str::len);
+    let length = service_from_host(&host).map_or(0, str::len);
 
     let problem = if length == 0 {
         "it is no service; write http://SERVICE.trimtab/, and use another client for other hosts"

@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::incoming::connection::{Caller, IncomingConnection};
 use crate::incoming::open_connections::OpenConnections;
-use crate::open_files::{FILES, is_exhausted};
+use crate::open_files::{FILE_LIMIT, is_exhausted};
 use crate::tls::{self, Credentials};
 
 /// The time limit of a handshake, as in gRPC clients. A JVM that has just started needs seconds.
@@ -41,7 +41,7 @@ const FLOOD_PERIOD: Duration = Duration::from_secs(10);
 const FLOOD_EVICT_AFTER: Duration = Duration::from_millis(100);
 
 /// The pause after an error of the listener. There may be no file descriptors.
-const ERROR_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The minimum time between two warnings about refused callers.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -60,7 +60,7 @@ pub struct Incoming {
     /// `None`: connections have no TLS.
     tls: Option<ServerTls>,
     connections: Connections,
-    handshakes: JoinSet<io::Result<Secured>>,
+    handshakes: JoinSet<io::Result<SecuredConnection>>,
     /// The tasks in `handshakes` with their start times, oldest first. Some may have finished.
     handshake_order: VecDeque<(Instant, AbortHandle)>,
     /// Wakes the listener when the oldest handshake can be evicted.
@@ -68,8 +68,8 @@ pub struct Incoming {
     flood_until: Instant,
     /// The open connections of each identity, to limit the files that callers use.
     by_identity: OpenConnections,
-    /// The end of the [`ERROR_PAUSE`] after the last attempt to accept, if that has failed.
-    pause: Option<Pin<Box<Sleep>>>,
+    /// The end of the [`ACCEPT_BACKOFF`] after the last attempt to accept, if that has failed.
+    backoff: Option<Pin<Box<Sleep>>>,
     /// Before this time, a refused caller is logged only at the debug level.
     next_warning: Instant,
 }
@@ -95,7 +95,7 @@ pub(crate) struct Connections {
 }
 
 /// A connection after its handshake.
-struct Secured {
+struct SecuredConnection {
     connection: IncomingConnection,
     /// A message on this channel closes the connection.
     evict: oneshot::Sender<()>,
@@ -111,8 +111,8 @@ impl Incoming {
             handshake_order: VecDeque::new(),
             eviction: None,
             flood_until: Instant::now(),
-            by_identity: OpenConnections::new(*FILES - *FILES / 4),
-            pause: None,
+            by_identity: OpenConnections::new(*FILE_LIMIT - *FILE_LIMIT / 4),
+            backoff: None,
             next_warning: Instant::now(),
         }
     }
@@ -123,7 +123,7 @@ impl Incoming {
 
     /// Returns the next connection that is ready for requests.
     pub(super) fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<IncomingConnection> {
-        while self.poll_room(cx).is_ready()
+        while self.poll_capacity(cx).is_ready()
             && let Poll::Ready((socket, address)) = self.poll_socket(cx)
         {
             if let Err(error) = set_options(&socket) {
@@ -140,15 +140,17 @@ impl Incoming {
             cx.waker().wake_by_ref();
 
             match finished {
-                Ok(Ok(Secured { connection, evict })) => match &connection.caller().identity {
-                    Some(identity) if !self.by_identity.admit(identity, evict) => {
-                        self.log_refusal(&io::Error::other(format!(
-                            "{identity} has too many connections"
-                        )));
+                Ok(Ok(SecuredConnection { connection, evict })) => {
+                    match &connection.caller().identity {
+                        Some(identity) if !self.by_identity.admit(identity, evict) => {
+                            self.log_rejection(&io::Error::other(format!(
+                                "{identity} has too many connections"
+                            )));
+                        }
+                        _ => return Poll::Ready(connection),
                     }
-                    _ => return Poll::Ready(connection),
-                },
-                Ok(Err(error)) => self.log_refusal(&error),
+                }
+                Ok(Err(error)) => self.log_rejection(&error),
                 Err(error) => tracing::debug!(%error, "handshake stopped"),
             }
         }
@@ -158,13 +160,13 @@ impl Incoming {
     }
 
     /// Warns at most once a minute, because any process can cause a refusal.
-    fn log_refusal(&mut self, error: &io::Error) {
+    fn log_rejection(&mut self, error: &io::Error) {
         // A TCP health check connects, and closes the connection at once.
-        let is_check = matches!(
+        let is_health_check = matches!(
             error.kind(),
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
         );
-        if is_check || Instant::now() < self.next_warning {
+        if is_health_check || Instant::now() < self.next_warning {
             tracing::debug!(%error, "a caller was refused");
         } else {
             tracing::warn!(%error, "a caller was refused");
@@ -174,25 +176,25 @@ impl Incoming {
 
     fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<(TcpStream, SocketAddr)> {
         loop {
-            if let Some(pause) = &mut self.pause {
-                ready!(pause.as_mut().poll(cx));
+            if let Some(backoff) = &mut self.backoff {
+                ready!(backoff.as_mut().poll(cx));
             }
 
             let error = match ready!(self.listener.poll_accept(cx)) {
                 Ok(accepted) => {
-                    self.pause = None;
+                    self.backoff = None;
                     return Poll::Ready(accepted);
                 }
                 Err(error) => error,
             };
 
-            if self.pause.is_none() {
+            if self.backoff.is_none() {
                 tracing::warn!(%error, "cannot accept connections, trying again");
             }
             if is_exhausted(&error) {
-                self.by_identity.free_files(*FILES / 8);
+                self.by_identity.free_files(*FILE_LIMIT / 8);
             }
-            self.pause = Some(Box::pin(sleep(ERROR_PAUSE)));
+            self.backoff = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
         }
     }
 
@@ -211,8 +213,8 @@ impl Incoming {
     }
 
     /// Waits until another handshake can start, evicting a stalled one if necessary.
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let handshakes_max = HANDSHAKES_MAX.min(*FILES / 8);
+    fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let handshakes_max = HANDSHAKES_MAX.min(*FILE_LIMIT / 8);
         if self.handshake_order.len() >= handshakes_max {
             self.handshake_order.retain(|(_, task)| !task.is_finished());
         }
@@ -220,12 +222,12 @@ impl Incoming {
         if self.handshake_order.len() >= handshakes_max
             && let Some((started, oldest)) = self.handshake_order.front()
         {
-            let patience = if Instant::now() < self.flood_until {
+            let evict_after = if Instant::now() < self.flood_until {
                 FLOOD_EVICT_AFTER
             } else {
                 EVICT_AFTER
             };
-            let timer = Box::pin(sleep_until(*started + patience));
+            let timer = Box::pin(sleep_until(*started + evict_after));
             ready!(self.eviction.insert(timer).as_mut().poll(cx));
 
             self.flood_until = Instant::now() + FLOOD_PERIOD;
@@ -276,7 +278,7 @@ async fn handshake(
     address: SocketAddr,
     tls: ServerTls,
     connections: Connections,
-) -> io::Result<Secured> {
+) -> io::Result<SecuredConnection> {
     // With `allow`, callers without TLS are refused, because they have no identity to check.
     let allow_plaintext = tls.allow.is_none() && tls.allow_plaintext.load(Ordering::Relaxed);
     let accepting = tls::accept(socket, tls.credentials, allow_plaintext);
@@ -296,7 +298,7 @@ async fn handshake(
     let end = async move {
         tokio::select! {
             () = connections.abort.cancelled() => {}
-            () = accepted.refused => {}
+            () = accepted.rejected => {}
             Ok(()) = evicted => {}
         }
     };
@@ -306,7 +308,7 @@ async fn handshake(
     if connection.caller().identity.is_none() {
         connection.allow_plaintext = Some(tls.allow_plaintext);
     }
-    Ok(Secured { connection, evict })
+    Ok(SecuredConnection { connection, evict })
 }
 
 #[cfg(all(test, feature = "_tls"))]
@@ -334,10 +336,12 @@ mod tests {
         listener.accept().await.unwrap_err();
         let mut incoming = Incoming::new(listener, None);
 
-        tokio::time::pause();
+        tokio::time::backoff();
         let started = Instant::now();
-        timeout(ERROR_PAUSE * 3, incoming.next()).await.unwrap_err();
-        assert!(incoming.pause.unwrap().deadline() >= started + ERROR_PAUSE * 3);
+        timeout(ACCEPT_BACKOFF * 3, incoming.next())
+            .await
+            .unwrap_err();
+        assert!(incoming.backoff.unwrap().deadline() >= started + ACCEPT_BACKOFF * 3);
     }
 
     /// Other systems cap the accept queue below the size of this flood.
@@ -365,13 +369,13 @@ mod tests {
         let mut incoming = Incoming::new(socket.listen(1_024).unwrap(), Some(tls));
 
         // The flood fills every handshake slot twice.
-        let _silent: Vec<_> = (0..2 * HANDSHAKES_MAX.min(*FILES / 8))
+        let _stalled: Vec<_> = (0..2 * HANDSHAKES_MAX.min(*FILE_LIMIT / 8))
             .map(|_| std::net::TcpStream::connect_timeout(&address, WAIT_TIMEOUT).unwrap())
             .collect();
 
         // There's only time for one round of ordinary evictions. Small steps keep the clock from
         // running ahead of the sockets.
-        tokio::time::pause();
+        tokio::time::backoff();
         let (started, step) = (Instant::now(), Duration::from_millis(10));
         while started.elapsed() < EVICT_AFTER * 3 / 2 {
             timeout(step, incoming.next()).await.unwrap_err();
@@ -442,12 +446,12 @@ mod tests {
         assert_eq!(instance.read_u8().await.unwrap(), b'y');
 
         fs::write(catalog.join(CA_FILE), &cas[0]).unwrap();
-        while catalog_credentials.current().cas() == 2 {
+        while catalog_credentials.current().ca_count() == 2 {
             sleep(Duration::from_millis(20)).await;
         }
-        tokio::time::pause();
+        tokio::time::backoff();
         let read = timeout(Duration::from_secs(61), instance.read_u8()).await;
-        let refused = read.unwrap().unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::ConnectionAborted);
+        let rejected = read.unwrap().unwrap_err();
+        assert_eq!(rejected.kind(), io::ErrorKind::ConnectionAborted);
     }
 }

@@ -10,17 +10,17 @@ use tokio::sync::oneshot;
 type Identity = Arc<str>;
 
 /// The number of connections that end when the process has no free file.
-const FREED: usize = 32;
+const EVICTION_BATCH: usize = 32;
 
 /// How long the limit stays lower after the process had no free file.
-const LOWERED_FOR: Duration = Duration::from_secs(60);
+const REDUCED_LIMIT_DURATION: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct OpenConnections {
     max: usize,
     /// A lower limit, and when it was set. It is set when the files run out below `max`, because
     /// the process then needs more of them for other uses.
-    lowered: Option<(usize, Instant)>,
+    reduced_limit: Option<(usize, Instant)>,
     /// The identity of each connection and a sender that closes it, the oldest first. Some of the
     /// connections have ended already.
     open: Vec<(Identity, oneshot::Sender<()>)>,
@@ -30,7 +30,7 @@ impl OpenConnections {
     pub(super) fn new(max: usize) -> Self {
         Self {
             max,
-            lowered: None,
+            reduced_limit: None,
             open: Vec::new(),
         }
     }
@@ -38,8 +38,10 @@ impl OpenConnections {
     /// Whether a new connection may stay. At the limit, the identity with most connections loses
     /// its newest connection.
     pub(super) fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
-        let lowered = self.lowered.filter(|(_, at)| at.elapsed() < LOWERED_FOR);
-        let max = lowered.map_or(self.max, |(max, _)| max);
+        let reduced_limit = self
+            .reduced_limit
+            .filter(|(_, at)| at.elapsed() < REDUCED_LIMIT_DURATION);
+        let max = reduced_limit.map_or(self.max, |(max, _)| max);
 
         // Ended connections are removed only at the limit or before the vector would grow, so that
         // most calls need no scan.
@@ -55,7 +57,7 @@ impl OpenConnections {
                 .count();
             // The new connection displaces another only if that identity has more connections than
             // this one will have.
-            if !self.end_newest(already_open + 1) {
+            if !self.evict_newest(already_open + 1) {
                 return false;
             }
         }
@@ -70,18 +72,18 @@ impl OpenConnections {
         self.open.retain(|(_, close)| !close.is_closed());
 
         let mut ended = 0;
-        while ended < FREED && self.end_newest(kept) {
+        while ended < EVICTION_BATCH && self.evict_newest(kept) {
             ended += 1;
         }
 
         if ended > 0 {
-            self.lowered = Some((self.open.len(), Instant::now()));
+            self.reduced_limit = Some((self.open.len(), Instant::now()));
         }
     }
 
     /// Ends the newest connection of the identity with most connections, if it has more than
     /// `kept`.
-    fn end_newest(&mut self, kept: usize) -> bool {
+    fn evict_newest(&mut self, kept: usize) -> bool {
         // The number of connections of each identity, and the position of the newest.
         let mut found: HashMap<&Identity, (usize, usize)> = HashMap::new();
         for (position, (identity, _)) in self.open.iter().enumerate() {
@@ -112,13 +114,15 @@ mod tests {
             let (close, closed) = oneshot::channel();
             open.admit(&name.into(), close).then_some(closed)
         };
-        let mut of_eve: Vec<_> = (0..5).filter_map(|_| connect("eve")).collect();
-        assert_eq!(of_eve.len(), 3);
-        let of_web = connect("web").expect("admitted");
-        let are_ended = of_eve.iter_mut().map(|closed| closed.try_recv().is_ok());
+        let mut eve_connections: Vec<_> = (0..5).filter_map(|_| connect("eve")).collect();
+        assert_eq!(eve_connections.len(), 3);
+        let web_connections = connect("web").expect("admitted");
+        let are_ended = eve_connections
+            .iter_mut()
+            .map(|closed| closed.try_recv().is_ok());
         assert_eq!(are_ended.collect::<Vec<_>>(), [false, false, true]);
         assert!(connect("eve").is_none());
-        drop(of_web);
+        drop(web_connections);
         assert!(connect("eve").is_some());
     }
 
@@ -129,10 +133,13 @@ mod tests {
             let (close, closed) = oneshot::channel();
             open.admit(&name.into(), close).then_some(closed)
         };
-        let mut of_eve: Vec<_> = (0..100).flat_map(|_| connect(&mut open, "eve")).collect();
+        let mut eve_connections: Vec<_> =
+            (0..100).flat_map(|_| connect(&mut open, "eve")).collect();
         open.free_files(10);
-        let ended = of_eve.iter_mut().flat_map(|closed| closed.try_recv());
-        assert_eq!(ended.count(), FREED);
+        let ended = eve_connections
+            .iter_mut()
+            .flat_map(|closed| closed.try_recv());
+        assert_eq!(ended.count(), EVICTION_BATCH);
         assert!(connect(&mut open, "eve").is_none());
         assert!(connect(&mut open, "web").is_some());
     }

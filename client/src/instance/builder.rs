@@ -86,35 +86,35 @@ impl InstanceBuilder {
 
     /// The id within the service, at most 253 characters. See [`RegistrationBuilder::id`].
     pub fn id(self, id: impl Into<String>) -> Self {
-        self.registered_with(|registration| registration.id(id))
+        self.map_registration(|registration| registration.id(id))
     }
 
     /// The share of calls within the group, 1 to 10,000. See [`RegistrationBuilder::capacity`].
     pub fn capacity(self, capacity: u32) -> Self {
-        self.registered_with(|registration| registration.capacity(capacity))
+        self.map_registration(|registration| registration.capacity(capacity))
     }
 
     /// Adds a key and a value for callers. See [`RegistrationBuilder::metadata`].
     pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
-        self.registered_with(|registration| registration.metadata(key, value))
+        self.map_registration(|registration| registration.metadata(key, value))
     }
 
     /// The Prometheus endpoint, for rollouts. See [`RegistrationBuilder::metrics`].
     pub fn metrics(self, endpoint: impl Into<String>) -> Self {
-        self.registered_with(|registration| registration.metrics(endpoint))
+        self.map_registration(|registration| registration.metrics(endpoint))
     }
 
     /// The version of HTTP that Envoy uses. See [`RegistrationBuilder::protocol`].
     pub fn protocol(self, protocol: Protocol) -> Self {
-        self.registered_with(|registration| registration.protocol(protocol))
+        self.map_registration(|registration| registration.protocol(protocol))
     }
 
     /// The time to live of the lease, 3 seconds to 10 minutes. See [`RegistrationBuilder::ttl`].
     pub fn ttl(self, ttl: Duration) -> Self {
-        self.registered_with(|registration| registration.ttl(ttl))
+        self.map_registration(|registration| registration.ttl(ttl))
     }
 
-    fn registered_with(
+    fn map_registration(
         mut self,
         change: impl FnOnce(RegistrationBuilder) -> RegistrationBuilder,
     ) -> Self {
@@ -219,7 +219,7 @@ impl InstanceBuilder {
 
         let group = setting(self.group, environment::GROUP)?;
         if let Some(group) = &group {
-            self.client.own_release().instance_started(service, group);
+            self.client.local_release().instance_started(service, group);
         }
 
         let registration = if registers {
@@ -229,7 +229,7 @@ impl InstanceBuilder {
             let address = advertised(local_addr, host.as_deref(), is_local)?;
             Some(
                 self.registration
-                    .located(group, address)
+                    .with_group_and_address(group, address)
                     .tls(tls.is_some())
                     .prepare()?,
             )

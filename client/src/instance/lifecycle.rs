@@ -18,8 +18,8 @@ use crate::error::Error;
 use crate::incoming::listener::Incoming;
 use crate::instance::readiness::ReadinessHandle;
 use crate::registration::Registration;
-use crate::registration::registered::NO_LIMIT;
-use crate::registry::replicas::DEFAULT_DEADLINE;
+use crate::registration::registered::NO_TIMEOUT;
+use crate::registry::replicas::DEFAULT_TIMEOUT;
 use crate::shutdown::shutdown_signal;
 
 /// The time that a drain gets beyond its limit, to return the callers that have not confirmed it.
@@ -27,7 +27,7 @@ const DRAIN_MARGIN: Duration = Duration::from_millis(100);
 
 /// After the drain, callers get this time to close their connections. A request may still be on
 /// its way, and with HTTP/1.1 it fails if the server closes the idle connection first.
-const LAST_REQUESTS: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One instance of a service, with an open port. Created by
 /// [`Client::instance`](crate::Client::instance).
@@ -169,7 +169,7 @@ impl Instance {
                 self.drain_timeout,
             )
             .await;
-            let _ = timeout(LAST_REQUESTS, connections.open.wait()).await;
+            let _ = timeout(LINGER_TIMEOUT, connections.open.wait()).await;
             drained.cancel();
             result
         };
@@ -206,7 +206,7 @@ async fn run_until_drained(
     };
 
     let registering = async {
-        registration.register_within(NO_LIMIT).await?;
+        registration.register_with_timeout(NO_TIMEOUT).await?;
         is_registered.send_replace(true);
         Ok(())
     };
@@ -216,7 +216,7 @@ async fn run_until_drained(
         // Readiness goes first, so that the initial registration already has the right status.
         biased;
         () = readiness.report(registration) => {}
-        Err(refusal) = &mut registering => return Err(refusal),
+        Err(rejection) = &mut registering => return Err(rejection),
         () = stop => tracing::info!("draining, because the instance was told to stop"),
         () = registration.shutdown_requested() => {
             tracing::info!("draining, because the group is torn down");
@@ -248,7 +248,7 @@ async fn drain(registration: &Registration, limit: Duration) {
 }
 
 async fn deregister(registration: Registration) {
-    match timeout(DEFAULT_DEADLINE, registration.deregister()).await {
+    match timeout(DEFAULT_TIMEOUT, registration.deregister()).await {
         Ok(Ok(())) => tracing::info!("stopped"),
         Ok(Err(error)) => tracing::warn!(%error, "not deregistered, so the lease will expire"),
         Err(_) => tracing::warn!("the registry does not answer, so the lease will expire"),

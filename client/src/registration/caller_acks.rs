@@ -10,14 +10,14 @@ use trimtab_proto::v1::routing_client::RoutingClient;
 use crate::error::Error;
 use crate::registration::Drained;
 use crate::registry::failed_attempt::Retry;
-use crate::registry::replicas::{DEFAULT_DEADLINE, Replicas};
+use crate::registry::replicas::{DEFAULT_TIMEOUT, Replicas};
 
 /// A replica sends the state at least once a second. After this time without a message, the stream
 /// is opened again.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause before a broken stream is opened again.
-const REOPEN_PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns when all callers have acknowledged `revision`, or after `wait`.
 pub(crate) async fn wait_for_acks(
@@ -30,7 +30,7 @@ pub(crate) async fn wait_for_acks(
     let all_acks = async {
         while let Err(error) = read_acks(replicas, service, revision, &mut laggards).await {
             tracing::debug!(%error, service, revision, "cannot read the acks of callers");
-            sleep(REOPEN_PAUSE).await;
+            sleep(RECONNECT_BACKOFF).await;
         }
     };
 
@@ -52,7 +52,7 @@ async fn read_acks(
         services: vec![service.to_owned()],
         revision,
     };
-    let stream = replicas.open("Acks", Retry::ReadOnly, DEFAULT_DEADLINE, |channel| {
+    let stream = replicas.open("Acks", Retry::ReadOnly, DEFAULT_TIMEOUT, |channel| {
         let request = request.clone();
         async move { RoutingClient::new(channel).acks(request).await }
     });
@@ -67,14 +67,14 @@ async fn read_until_complete(
     laggards: &mut Vec<String>,
 ) -> Result<(), Error> {
     loop {
-        let silence = || Error::Deadline {
+        let timeout_error = || Error::DeadlineExceeded {
             waiting_for: "the acks of callers".to_owned(),
-            after: SILENCE_MAX,
+            after: IDLE_TIMEOUT,
         };
-        let progress = match timeout(SILENCE_MAX, stream.message()).await {
+        let progress = match timeout(IDLE_TIMEOUT, stream.message()).await {
             Ok(Ok(Some(progress))) => progress,
             Ok(Err(status)) => return Err(Error::from_status("Acks", status)),
-            Ok(Ok(None)) | Err(_) => return Err(silence()),
+            Ok(Ok(None)) | Err(_) => return Err(timeout_error()),
         };
         if progress.complete {
             return Ok(());

@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use trimtab_client_core::backoff::Backoff;
-use trimtab_client_core::watch::other_registry::{INSTANCES_SEARCH, OtherRegistry};
+use trimtab_client_core::watch::cluster_mismatch::{INSTANCE_SEARCH_TIMEOUT, MismatchTracker};
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 
@@ -22,12 +22,12 @@ use crate::registry::replicas::Replicas;
 
 /// The first wait after a stream broke. It is short, because instances turn SUSPECT if they do not
 /// renew through another replica within half a second.
-const RECONNECT_FIRST: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Bounds of the longest wait between two rounds over all endpoints. Within them, it is a third of
 /// the shortest TTL. After a longer wait, a new leader or a restored registry would remove live
 /// instances.
-const LONGEST_WAIT_MIN: Duration = Duration::from_secs(1);
-const LONGEST_WAIT_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_CAP_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_CAP_MAX: Duration = Duration::from_secs(5);
 
 /// The time for a replica to accept a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,17 +37,17 @@ const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// The maximum number of unsent messages. If there are more, the replica does not read them.
-const UNSENT_MAX: usize = 8;
+const SEND_BUFFER_SIZE: usize = 8;
 
 /// After a stream that lasted this long, the backoff starts again.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The reason why a stream ended.
-enum Ended {
+enum StreamEnd {
     /// There is no lease.
     Idle,
     /// The replica belongs to another registry than the leases.
-    OtherRegistry,
+    ClusterMismatch,
     /// The replica is stopping, or there was an error.
     Broken(String),
 }
@@ -57,23 +57,23 @@ struct KeepaliveStream<'a> {
     replicas: &'a Replicas,
     leases: &'a Leases,
     /// Whether to use another registry, because the known registry is gone.
-    accepts_other: bool,
+    accepts_other_cluster: bool,
     /// Whether a request was sent on this stream.
     has_sent: bool,
     /// When the first request since the last answer was sent.
-    unanswered_since: Option<Instant>,
+    pending_since: Option<Instant>,
     /// How long a request may stay unanswered before the stream counts as broken.
     response_timeout: Duration,
     /// Whether the replica has sent any response on this stream.
-    was_answered: bool,
+    has_response: bool,
 }
 
 /// Sends keepalives until `stop`. Opens no stream while there is no lease.
 pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: CancellationToken) {
-    let mut backoff = Backoff::new(RECONNECT_FIRST, LONGEST_WAIT_MIN);
-    let mut other_registry = OtherRegistry::new(replicas.len(), INSTANCES_SEARCH);
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_CAP_MIN);
+    let mut mismatches = MismatchTracker::new(replicas.len(), INSTANCE_SEARCH_TIMEOUT);
     // The number of consecutive streams without a response.
-    let mut unanswered = 0;
+    let mut failed_attempts = 0;
 
     let work = async {
         loop {
@@ -81,8 +81,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 leases.changed.notified().await;
             }
 
-            let accepts_other = other_registry.may_use(Instant::now().into_std());
-            if accepts_other && let Some(position) = other_registry.position() {
+            let accepts_other_cluster = mismatches.can_switch(Instant::now().into_std());
+            if accepts_other_cluster && let Some(position) = mismatches.position() {
                 replicas.set_current(position);
             }
             let (connection, channel) = replicas.channel();
@@ -90,27 +90,27 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             let replica = replicas.endpoint_at(position);
 
             let opened = Instant::now();
-            let stream = KeepaliveStream::run(&replicas, &leases, accepts_other, channel);
-            let (ended, was_answered) = stream.await;
+            let stream = KeepaliveStream::run(&replicas, &leases, accepts_other_cluster, channel);
+            let (ended, has_response) = stream.await;
 
             let reason = match ended {
-                Ended::Idle => continue,
-                Ended::OtherRegistry => {
-                    other_registry.found_other(position, Instant::now().into_std());
+                StreamEnd::Idle => continue,
+                StreamEnd::ClusterMismatch => {
+                    mismatches.record_mismatch(position, Instant::now().into_std());
                     backoff.reset();
                     "it belongs to another cluster".to_owned()
                 }
-                Ended::Broken(reason) if was_answered => {
-                    other_registry.found_known();
+                StreamEnd::Broken(reason) if has_response => {
+                    mismatches.record_match();
                     reason
                 }
-                Ended::Broken(reason) => {
-                    other_registry.no_answer(position);
+                StreamEnd::Broken(reason) => {
+                    mismatches.record_unreachable(position);
                     reason
                 }
             };
 
-            if was_answered && opened.elapsed() >= STABLE_AFTER {
+            if has_response && opened.elapsed() >= STABLE_AFTER {
                 backoff.reset();
             }
             tracing::debug!(
@@ -120,18 +120,18 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             );
             replicas.fail_over(connection);
 
-            unanswered = if was_answered { 0 } else { unanswered + 1 };
-            if unanswered >= replicas.attempts_for_all() {
-                set_away(&leases, Some(format!("{replica}: {reason}")));
+            failed_attempts = if has_response { 0 } else { failed_attempts + 1 };
+            if failed_attempts >= replicas.attempts_per_round() {
+                set_unavailable(&leases, Some(format!("{replica}: {reason}")));
             }
 
             // Within a round over the endpoints the wait is short, to find a live replica fast. The
             // backoff applies between rounds, and after a stream that was answered.
-            let wait = if unanswered.is_multiple_of(replicas.len()) {
-                backoff.limit(longest_wait(&leases));
+            let wait = if failed_attempts.is_multiple_of(replicas.len()) {
+                backoff.set_max(backoff_cap(&leases));
                 backoff.next(&mut rand::rng())
             } else {
-                RECONNECT_FIRST.mul_f64(rand::random_range(0.5..=1.0))
+                BACKOFF_MIN.mul_f64(rand::random_range(0.5..=1.0))
             };
             sleep(wait).await;
         }
@@ -143,17 +143,17 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
     }
 }
 
-fn longest_wait(leases: &Leases) -> Duration {
+fn backoff_cap(leases: &Leases) -> Duration {
     let leases = leases.lock();
     let intervals = leases.values().map(|lease| lease.grant().interval);
-    let shortest = intervals.min().unwrap_or(LONGEST_WAIT_MAX);
-    shortest.clamp(LONGEST_WAIT_MIN, LONGEST_WAIT_MAX)
+    let shortest = intervals.min().unwrap_or(BACKOFF_CAP_MAX);
+    shortest.clamp(BACKOFF_CAP_MIN, BACKOFF_CAP_MAX)
 }
 
 /// Sets whether the registry is unavailable, and logs each change.
-fn set_away(leases: &Leases, reason: Option<String>) {
-    leases.away.send_if_modified(|away| {
-        let has_changed = away.is_some() != reason.is_some();
+fn set_unavailable(leases: &Leases, reason: Option<String>) {
+    leases.unavailable.send_if_modified(|unavailable| {
+        let has_changed = unavailable.is_some() != reason.is_some();
         if has_changed {
             match &reason {
                 Some(reason) => {
@@ -161,7 +161,7 @@ fn set_away(leases: &Leases, reason: Option<String>) {
                 }
                 None => tracing::info!("the registry answers keepalives again"),
             }
-            *away = reason;
+            *unavailable = reason;
         }
         has_changed
     });
@@ -174,17 +174,17 @@ impl<'a> KeepaliveStream<'a> {
     async fn run(
         replicas: &'a Replicas,
         leases: &'a Leases,
-        accepts_other: bool,
+        accepts_other_cluster: bool,
         channel: ReplicaChannel,
-    ) -> (Ended, bool) {
+    ) -> (StreamEnd, bool) {
         let mut stream = Self {
             replicas,
             leases,
-            accepts_other,
+            accepts_other_cluster,
             has_sent: false,
-            unanswered_since: None,
+            pending_since: None,
             response_timeout: RESPONSE_TIMEOUT_MAX,
-            was_answered: false,
+            has_response: false,
         };
 
         // The last keepalives on the former stream may be lost, so all leases are renewed at once.
@@ -193,12 +193,12 @@ impl<'a> KeepaliveStream<'a> {
         }
 
         let Err(ended) = stream.open(channel).await;
-        (ended, stream.was_answered)
+        (ended, stream.has_response)
     }
 
     /// Opens the stream and runs it. The error is the reason why it has ended.
-    async fn open(&mut self, channel: ReplicaChannel) -> Result<Infallible, Ended> {
-        let (sender, receiver) = mpsc::channel(UNSENT_MAX);
+    async fn open(&mut self, channel: ReplicaChannel) -> Result<Infallible, StreamEnd> {
+        let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
         // Sends the first keepalives with the request that opens the stream.
         self.send_due(&sender)?;
 
@@ -208,11 +208,11 @@ impl<'a> KeepaliveStream<'a> {
             .replicas
             .attempt(OPEN_TIMEOUT, Duration::MAX, opening)
             .await
-            .map_err(|status| Ended::Broken(describe(&status)))?;
+            .map_err(|status| StreamEnd::Broken(describe(&status)))?;
 
         // The time for a response starts again, because it must not include the handshake.
-        if self.unanswered_since.is_some() {
-            self.unanswered_since = Some(Instant::now());
+        if self.pending_since.is_some() {
+            self.pending_since = Some(Instant::now());
         }
         self.exchange(responses.into_inner(), sender).await
     }
@@ -221,17 +221,17 @@ impl<'a> KeepaliveStream<'a> {
         &mut self,
         mut responses: Streaming<wire::KeepaliveResponse>,
         sender: mpsc::Sender<wire::KeepaliveRequest>,
-    ) -> Result<Infallible, Ended> {
+    ) -> Result<Infallible, StreamEnd> {
         loop {
             let next = self.send_due(&sender)?;
             let overdue = self
-                .unanswered_since
+                .pending_since
                 .map(|since| since + self.response_timeout);
             tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => self.on_response(response)?,
-                    Ok(None) => return Err(Ended::Broken("the replica ended the stream".into())),
-                    Err(status) => return Err(Ended::Broken(describe(&status))),
+                    Ok(None) => return Err(StreamEnd::Broken("the replica ended the stream".into())),
+                    Err(status) => return Err(StreamEnd::Broken(describe(&status))),
                 },
                 () = self.leases.changed.notified() => {}
                 () = sleep_until(next) => {}
@@ -246,7 +246,7 @@ impl<'a> KeepaliveStream<'a> {
     fn send_due(
         &mut self,
         sender: &mpsc::Sender<wire::KeepaliveRequest>,
-    ) -> Result<Instant, Ended> {
+    ) -> Result<Instant, StreamEnd> {
         let now = Instant::now();
         let mut next = now + RESPONSE_TIMEOUT_MAX;
         let mut shortest = RESPONSE_TIMEOUT_MAX;
@@ -254,7 +254,7 @@ impl<'a> KeepaliveStream<'a> {
 
         let leases = self.leases.lock();
         if leases.is_empty() {
-            return Err(Ended::Idle);
+            return Err(StreamEnd::Idle);
         }
         for lease in leases.values() {
             let Some(reference) = lease.reference() else {
@@ -276,10 +276,10 @@ impl<'a> KeepaliveStream<'a> {
 
         // If all leases are lost, nothing is due. The first request is sent nevertheless, because
         // its response shows whether the replica belongs to the known cluster.
-        let asks_for_cluster = due.is_empty() && !self.has_sent && self.leases.cluster() != 0;
-        if !due.is_empty() || asks_for_cluster {
+        let probes_cluster_id = due.is_empty() && !self.has_sent && self.leases.cluster() != 0;
+        if !due.is_empty() || probes_cluster_id {
             self.has_sent = true;
-            self.unanswered_since.get_or_insert(now);
+            self.pending_since.get_or_insert(now);
             let request = wire::KeepaliveRequest {
                 leases: due,
                 served_certificate_expires_at: self
@@ -289,31 +289,31 @@ impl<'a> KeepaliveStream<'a> {
             };
             if sender.try_send(request).is_err() {
                 let reason = "the replica does not read keepalives";
-                return Err(Ended::Broken(reason.to_owned()));
+                return Err(StreamEnd::Broken(reason.to_owned()));
             }
         }
 
         Ok(next)
     }
 
-    fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), Ended> {
-        self.was_answered = true;
+    fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), StreamEnd> {
+        self.has_response = true;
         // A replica without a leader can send notices although it renews no lease. So a notice must
         // not stop the timeout that leads to another replica.
         if !response.unsolicited {
-            self.unanswered_since = None;
+            self.pending_since = None;
         }
 
         let cluster = response.cluster_id;
         let known = self.leases.cluster();
         if cluster != 0 && cluster != known {
-            if known != 0 && !self.accepts_other {
-                return Err(Ended::OtherRegistry);
+            if known != 0 && !self.accepts_other_cluster {
+                return Err(StreamEnd::ClusterMismatch);
             }
             // The instances must register again in another registry, unless it was restored from
             // the known one and so still has the leases.
             if known != 0 && known != response.restored_from {
-                self.leases.move_to(cluster);
+                self.leases.switch_cluster(cluster);
                 return Ok(());
             }
             self.leases.set_cluster(cluster);
@@ -327,10 +327,10 @@ impl<'a> KeepaliveStream<'a> {
         for route in response.routes {
             self.leases.route_received(route, response.restored_from);
         }
-        set_away(self.leases, None);
+        set_unavailable(self.leases, None);
 
         for lost in &response.lost {
-            self.with_lease(lost, |lease| lease.lose(lost.lease));
+            self.with_lease(lost, |lease| lease.mark_lost(lost.lease));
         }
         for retired in &response.retire {
             self.with_lease(retired, |lease| {
@@ -345,7 +345,7 @@ impl<'a> KeepaliveStream<'a> {
         }
 
         if response.going_away {
-            return Err(Ended::Broken("the replica is stopping".to_owned()));
+            return Err(StreamEnd::Broken("the replica is stopping".to_owned()));
         }
         Ok(())
     }
@@ -368,6 +368,6 @@ impl<'a> KeepaliveStream<'a> {
     }
 }
 
-fn no_response(timeout: Duration) -> Ended {
-    Ended::Broken(format!("no response within {timeout:.1?}"))
+fn no_response(timeout: Duration) -> StreamEnd {
+    StreamEnd::Broken(format!("no response within {timeout:.1?}"))
 }

@@ -34,7 +34,7 @@ pub(crate) struct Leases {
     /// The newest route of each service, by its name.
     known_routes: Mutex<BTreeMap<String, KnownRoute>>,
     /// The last error while no replica answers keepalives.
-    pub(super) away: watch::Sender<Option<String>>,
+    pub(super) unavailable: watch::Sender<Option<String>>,
 }
 
 /// The newest route of a service that a registry sent.
@@ -133,9 +133,9 @@ impl Leases {
     }
 
     /// Sets the end of the served certificate, and sends it with the keepalives at once.
-    pub(crate) fn set_served_certificate_expires_at(&self, ends: u64) {
+    pub(crate) fn set_served_certificate_expires_at(&self, expires_at: u64) {
         self.served_certificate_expires_at
-            .store(ends, Ordering::Relaxed);
+            .store(expires_at, Ordering::Relaxed);
         for lease in self.lock().values() {
             lease.grant().next_keepalive = None;
         }
@@ -152,7 +152,7 @@ impl Leases {
     }
 
     /// Changes to another cluster. All leases count as lost, so the instances register again there.
-    pub(super) fn move_to(&self, cluster: u64) {
+    pub(super) fn switch_cluster(&self, cluster: u64) {
         tracing::warn!(
             known = format!("{:016x}", self.cluster()),
             now = format!("{cluster:016x}"),
@@ -166,7 +166,7 @@ impl Leases {
                 grant.first = 0;
                 grant.number
             };
-            lease.lose(number);
+            lease.mark_lost(number);
         }
     }
 
@@ -255,7 +255,7 @@ impl Leases {
         for lease in self.lock().values() {
             if lease.key.service == service {
                 let number = lease.grant().number;
-                lease.lose(number);
+                lease.mark_lost(number);
             }
         }
     }
@@ -269,8 +269,8 @@ impl Leases {
     }
 
     /// The last error while no replica answers keepalives.
-    pub(crate) fn away(&self) -> watch::Receiver<Option<String>> {
-        self.away.subscribe()
+    pub(crate) fn unavailable(&self) -> watch::Receiver<Option<String>> {
+        self.unavailable.subscribe()
     }
 }
 
@@ -320,7 +320,7 @@ impl Lease {
 
     /// Records that the registry does not have the lease with this number, so that the instance
     /// registers again. Does nothing if the instance has a newer lease already.
-    pub(super) fn lose(&self, number: u64) {
+    pub(super) fn mark_lost(&self, number: u64) {
         let mut grant = self.grant();
         if number != 0 && grant.number == number {
             grant.number = 0;

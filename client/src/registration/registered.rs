@@ -20,10 +20,10 @@ use crate::error::{Error, Reason};
 use crate::registration::leases::Lease;
 use crate::registry::ReplicaChannel;
 use crate::registry::failed_attempt::Retry;
-use crate::registry::replicas::DEFAULT_DEADLINE;
+use crate::registry::replicas::DEFAULT_TIMEOUT;
 
 /// No limit, as a duration that can be added to the current time.
-pub(crate) const NO_LIMIT: Duration = Duration::from_secs(100 * 365 * 86_400);
+pub(crate) const NO_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Bounds of the wait between attempts to register.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ impl RegisteredInstance {
     pub(crate) async fn stop_registering(&self) {
         self.set_desired_status(InstanceStatus::Draining, "it is shutting down");
         // The lock is free when the current registration has ended, within this time.
-        let _ = timeout(DEFAULT_DEADLINE, self.registering.lock()).await;
+        let _ = timeout(DEFAULT_TIMEOUT, self.registering.lock()).await;
     }
 
     fn request(&self) -> MutexGuard<'_, wire::RegisterRequest> {
@@ -87,20 +87,20 @@ impl RegisteredInstance {
     }
 
     /// Registers the instance. Tries again while the registry is unavailable.
-    pub(crate) async fn register_within(&self, limit: Duration) -> Result<(), Error> {
+    pub(crate) async fn register_with_timeout(&self, limit: Duration) -> Result<(), Error> {
         let started = Instant::now();
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         let mut is_logged = false;
         loop {
             let remaining = limit.saturating_sub(started.elapsed());
-            let Err(error) = self.register(remaining.min(DEFAULT_DEADLINE)).await else {
+            let Err(error) = self.register(remaining.min(DEFAULT_TIMEOUT)).await else {
                 return Ok(());
             };
 
             let wait = backoff.next(&mut rand::rng());
             // A conflict means that another attempt overtook this one.
-            let may_retry = error.is_transient() || matches!(error, Error::Conflict(_));
-            if !may_retry || wait >= limit.saturating_sub(started.elapsed()) {
+            let can_retry = error.is_transient() || matches!(error, Error::Conflict(_));
+            if !can_retry || wait >= limit.saturating_sub(started.elapsed()) {
                 return Err(error);
             }
 
@@ -114,7 +114,7 @@ impl RegisteredInstance {
     }
 
     /// Registers once. A second registration replaces the lease.
-    async fn register(&self, deadline: Duration) -> Result<(), Error> {
+    async fn register(&self, total_timeout: Duration) -> Result<(), Error> {
         let registering = self.registering.lock().await;
         if status(&self.request()) == InstanceStatus::Draining {
             return Err(Error::Closed);
@@ -122,7 +122,7 @@ impl RegisteredInstance {
 
         let mut registered_status = InstanceStatus::default();
         let replicas = self.client.replicas();
-        let registered = replicas.call("Register", Retry::Idempotent, deadline, |channel| {
+        let registered = replicas.call("Register", Retry::Idempotent, total_timeout, |channel| {
             let mut request = self.current_request();
             registered_status = status(&request);
             async move {
@@ -147,7 +147,7 @@ impl RegisteredInstance {
         let desired_status = status(&self.request());
         // A request to register cannot carry a reason, so that needs a request of its own.
         if desired_status != registered_status || !self.reason.lock().is_empty() {
-            self.send_status(deadline).await?;
+            self.send_status(total_timeout).await?;
         }
         Ok(())
     }
@@ -190,7 +190,7 @@ impl RegisteredInstance {
     }
 
     /// Sends the desired status. Returns the revision, or `None` if the lease is lost.
-    pub(crate) async fn send_status(&self, deadline: Duration) -> Result<Option<u64>, Error> {
+    pub(crate) async fn send_status(&self, total_timeout: Duration) -> Result<Option<u64>, Error> {
         let Some(lease) = self.lease.reference() else {
             return Ok(None);
         };
@@ -209,7 +209,7 @@ impl RegisteredInstance {
             sequence,
         };
         let replicas = self.client.replicas();
-        let changed = replicas.call("SetStatus", Retry::Idempotent, deadline, |channel| {
+        let changed = replicas.call("SetStatus", Retry::Idempotent, total_timeout, |channel| {
             let request = request.clone();
             async move { RegistrationClient::new(channel).set_status(request).await }
         });
@@ -217,7 +217,7 @@ impl RegisteredInstance {
         match changed.await {
             Ok(response) => Ok(Some(response.revision)),
             Err(Error::NotFound(_)) => {
-                self.lease.lose(number);
+                self.lease.mark_lost(number);
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -252,12 +252,12 @@ impl RegisteredInstance {
             let wait = backoff.next(&mut rand::rng());
             sleep(wait).await;
 
-            match self.register_within(NO_LIMIT).await {
+            match self.register_with_timeout(NO_TIMEOUT).await {
                 Ok(()) => last_registration = Some(Instant::now()),
                 Err(Error::Closed) => return,
                 // The group is being torn down, and the instance has missed the request to shut
                 // down. After any other refusal, it keeps trying to register.
-                Err(Error::Refused(reason))
+                Err(Error::Rejected(reason))
                     if reason.details.reason == Some(Reason::GroupRetiring) =>
                 {
                     tracing::warn!(%service, %instance, %reason, "the registry asks for a shutdown");

@@ -62,8 +62,8 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let work = async {
-        let answered = view_state.wait_for(|state| !matches!(state, ViewState::Unknown));
-        if timeout(REGISTRY_TIMEOUT, answered).await.is_err() {
+        let responded = view_state.wait_for(|state| !matches!(state, ViewState::Unknown));
+        if timeout(REGISTRY_TIMEOUT, responded).await.is_err() {
             use_cached_view(&cache, &subscriptions, &service).await;
         }
 

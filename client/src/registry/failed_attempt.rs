@@ -141,7 +141,7 @@ pub(crate) fn attempt_error(endpoint: &str, status: &Status) -> AttemptError {
     AttemptError {
         endpoint: endpoint.to_owned(),
         error: describe(status),
-        reason: tls_required.or(ErrorDetails::of(status).reason),
+        reason: tls_required.or(ErrorDetails::from_status(status).reason),
     }
 }
 

@@ -22,7 +22,7 @@ const REQUESTS_MAX: usize = 512;
 
 /// A replica that disappears without closing its connections is noticed within the sum of these two
 /// times. The replicas rely on it: they wait 8 seconds for the callers of a lost replica
-/// (`CLIENTS_RETURN_WITHIN` in the server). That leaves 4 seconds to find another replica.
+/// (`CLIENT_RECONNECT_WINDOW` in the server). That leaves 4 seconds to find another replica.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -6,7 +6,7 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::util::MapResponse;
 
-use crate::call::status_details::drop_unreadable;
+use crate::call::status_details::strip_invalid_details;
 
 /// A channel to one replica, for generated gRPC clients.
 ///
@@ -14,15 +14,15 @@ use crate::call::status_details::drop_unreadable;
 pub type ReplicaChannel = MapResponse<Channel, fn(Response<Body>) -> Response<Body>>;
 
 pub(super) fn replica_channel(channel: Channel) -> ReplicaChannel {
-    MapResponse::new(channel, drop_unreadable_details)
+    MapResponse::new(channel, sanitize_response)
 }
 
-fn drop_unreadable_details(mut response: Response<Body>) -> Response<Body> {
-    drop_unreadable(response.headers_mut());
+fn sanitize_response(mut response: Response<Body>) -> Response<Body> {
+    strip_invalid_details(response.headers_mut());
     response.map(|body| {
         Body::new(body.map_frame(|mut frame| {
             if let Some(trailers) = frame.trailers_mut() {
-                drop_unreadable(trailers);
+                strip_invalid_details(trailers);
             }
             frame
         }))

@@ -31,7 +31,7 @@ pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The default deadline of a request with all its attempts, 5 seconds. It is longer than an
 /// election.
-pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of endpoints.
 const ENDPOINTS_MAX: usize = 64;
@@ -41,8 +41,8 @@ const REPLICAS_ASSUMED_MIN: usize = 3;
 
 /// The pause between two rounds over all replicas. It grows, so that waiting clients do not
 /// overload a registry that is starting.
-const ROUND_PAUSE_FIRST: Duration = Duration::from_millis(100);
-const ROUND_PAUSE_MAX: Duration = Duration::from_millis(500);
+const ROUND_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const ROUND_BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// How long to try while all endpoints refuse connections. It is long enough for a restart, and
 /// short enough to report a wrong address soon.
@@ -85,11 +85,11 @@ struct Inner {
     timed_out: Mutex<BTreeSet<usize>>,
     /// Whether all endpoints refused connections for the last request. The next request then gives
     /// up after one round, because instances and callers repeat their requests with a backoff.
-    is_away: AtomicBool,
+    is_unavailable: AtomicBool,
     /// `None`: connections have no TLS.
     credentials: Option<Credentials>,
     /// The time of the first failover since a replica last answered.
-    away_since: Mutex<Option<Instant>>,
+    unavailable_since: Mutex<Option<Instant>>,
 }
 
 /// Identifies a connection to a replica, for [`Replicas::fail_over`].
@@ -105,7 +105,7 @@ pub struct ConnectionId {
 struct Request {
     name: &'static str,
     started: Instant,
-    deadline: Duration,
+    total_timeout: Duration,
     /// The last error of each replica.
     errors: Vec<Option<AttemptError>>,
     /// Whether a replica and this process did not accept each other's certificates.
@@ -170,9 +170,9 @@ impl Replicas {
                 current: AtomicUsize::new(0),
                 connect_timeout,
                 timed_out: Mutex::default(),
-                is_away: AtomicBool::new(false),
+                is_unavailable: AtomicBool::new(false),
                 credentials: None,
-                away_since: Mutex::default(),
+                unavailable_since: Mutex::default(),
             }),
             on_retry: None,
         })
@@ -191,11 +191,11 @@ impl Replicas {
         if let Some(credentials) = &self.inner.credentials {
             tls::set_revoked(credentials, &revoked.identities);
         }
-        *self.away_since() = None;
+        *self.unavailable_since() = None;
     }
 
-    fn away_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.inner.away_since.lock()
+    fn unavailable_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.inner.unavailable_since.lock()
     }
 
     /// Connects over TLS. The replicas must prove their identity.
@@ -209,7 +209,7 @@ impl Replicas {
     /// if all of them refuse connections.
     pub(super) fn with_new_connections(&self) -> Self {
         let replicas = self.with_credentials(self.inner.credentials.as_ref());
-        replicas.inner.is_away.store(true, Ordering::Relaxed);
+        replicas.inner.is_unavailable.store(true, Ordering::Relaxed);
         replicas
     }
 
@@ -226,9 +226,9 @@ impl Replicas {
                 current: AtomicUsize::new(self.current()),
                 connect_timeout,
                 timed_out: Mutex::default(),
-                is_away: AtomicBool::new(false),
+                is_unavailable: AtomicBool::new(false),
                 credentials: credentials.cloned(),
-                away_since: Mutex::default(),
+                unavailable_since: Mutex::default(),
             }),
             on_retry: self.on_retry,
         }
@@ -255,7 +255,7 @@ impl Replicas {
     }
 
     /// Sends a request to the current replica. If that fails, it tries the next replicas, until
-    /// `deadline`.
+    /// `total_timeout`.
     ///
     /// `attempt` makes the request on a channel. `request` is its name in errors. If a replica
     /// cannot be reached, answers `UNAVAILABLE` or is overloaded, it has not processed the request.
@@ -269,15 +269,15 @@ impl Replicas {
         &self,
         request: &'static str,
         retry: Retry,
-        deadline: Duration,
+        total_timeout: Duration,
         attempt: F,
     ) -> Result<T, Error>
     where
         F: FnMut(ReplicaChannel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let answer = self.open(request, retry, deadline, attempt).await;
-        answer.map(|(response, _)| response)
+        let result = self.open(request, retry, total_timeout, attempt).await;
+        result.map(|(response, _)| response)
     }
 
     /// Like [`Replicas::call`], and also returns the connection that answered. Pass it to
@@ -289,7 +289,7 @@ impl Replicas {
         &self,
         request: &'static str,
         retry: Retry,
-        deadline: Duration,
+        total_timeout: Duration,
         mut attempt: F,
     ) -> Result<(T, ConnectionId), Error>
     where
@@ -299,12 +299,12 @@ impl Replicas {
         let mut request = Request {
             name: request,
             started: Instant::now(),
-            deadline,
+            total_timeout,
             errors: vec![None; self.len()],
             is_unauthenticated: false,
             may_be_processed: false,
         };
-        let mut pauses = Backoff::new(ROUND_PAUSE_FIRST, ROUND_PAUSE_MAX);
+        let mut backoff = Backoff::new(ROUND_BACKOFF_MIN, ROUND_BACKOFF_MAX);
         let mut on_retry = self.on_retry;
 
         loop {
@@ -316,9 +316,9 @@ impl Replicas {
 
                 // A change is not sent to the same replica again with less than
                 // `CHANGE_ATTEMPT_MIN` left, because a timeout would make its outcome unknown.
-                let is_repeated = request.errors[position].is_some();
+                let is_retry = request.errors[position].is_some();
                 let is_late = retry == Retry::Idempotent && remaining < CHANGE_ATTEMPT_MIN;
-                if remaining.is_zero() || (is_repeated && is_late) {
+                if remaining.is_zero() || (is_retry && is_late) {
                     return Err(self.unavailable(&request));
                 }
 
@@ -330,8 +330,8 @@ impl Replicas {
                 let response = self.attempt(timeout, remaining, attempt(channel)).await;
                 let status = match response {
                     Ok(response) => {
-                        self.inner.is_away.store(false, Ordering::Relaxed);
-                        *self.away_since() = None;
+                        self.inner.is_unavailable.store(false, Ordering::Relaxed);
+                        *self.unavailable_since() = None;
                         return Ok((response.into_inner(), connection));
                     }
                     Err(status) => status,
@@ -366,7 +366,7 @@ impl Replicas {
                 }
 
                 // A timeout does not replace an earlier error of this replica, which says more.
-                if !is_repeated || status.code() != Code::DeadlineExceeded {
+                if !is_retry || status.code() != Code::DeadlineExceeded {
                     request.errors[position] = Some(attempt_error(endpoint, &status));
                 }
                 match disposition {
@@ -377,10 +377,10 @@ impl Replicas {
                 }
             }
 
-            let gives_up = self
-                .end_round(&request, all_refused, &mut on_retry, &mut pauses)
+            let should_give_up = self
+                .end_round(&request, all_refused, &mut on_retry, &mut backoff)
                 .await;
-            if gives_up {
+            if should_give_up {
                 return Err(self.unavailable(&request));
             }
         }
@@ -393,30 +393,32 @@ impl Replicas {
         request: &Request,
         all_refused: bool,
         on_retry: &mut Option<fn(&Error)>,
-        pauses: &mut Backoff,
+        backoff: &mut Backoff,
     ) -> bool {
-        let was_away = self.inner.is_away.load(Ordering::Relaxed);
-        let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(request.deadline);
+        let was_unavailable = self.inner.is_unavailable.load(Ordering::Relaxed);
+        let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(request.total_timeout);
         // A persistent request waits for replicas that are down, because they may come back. It
         // does not wait after a refused certificate, which would be refused again.
-        let keeps_trying = self.on_retry.is_some() && !request.is_unauthenticated;
-        let gives_up = all_refused && !keeps_trying && (was_away || is_late);
+        let is_persistent = self.on_retry.is_some() && !request.is_unauthenticated;
+        let should_give_up = all_refused && !is_persistent && (was_unavailable || is_late);
 
         if is_late
-            && !gives_up
+            && !should_give_up
             && let Some(on_retry) = on_retry.take()
         {
             on_retry(&self.unavailable(request));
         }
-        self.inner.is_away.store(gives_up, Ordering::Relaxed);
+        self.inner
+            .is_unavailable
+            .store(should_give_up, Ordering::Relaxed);
 
         // A request that gives up after one round pauses too. Otherwise a caller that tries again
         // at once would connect in a busy loop.
-        if !gives_up || was_away {
-            let pause = pauses.next(&mut rand::rng());
-            sleep(pause.min(request.remaining())).await;
+        if !should_give_up || was_unavailable {
+            let delay = backoff.next(&mut rand::rng());
+            sleep(delay.min(request.remaining())).await;
         }
-        gives_up
+        should_give_up
     }
 
     /// Waits for the response of the current replica, which may need a connection first.
@@ -477,7 +479,7 @@ impl Replicas {
     /// Sends no more requests on a connection, and makes the next endpoint the current one. Does
     /// nothing if another request has left this connection already. Call it within a Tokio runtime.
     pub fn fail_over(&self, from: ConnectionId) {
-        let since = *self.away_since().get_or_insert_with(Instant::now);
+        let since = *self.unavailable_since().get_or_insert_with(Instant::now);
         if since.elapsed() >= FORGET_REVOKED_AFTER {
             // A replica with a stolen key may have said that all others are revoked. Unless the
             // list is dropped, this process could never reach an honest replica again.
@@ -517,7 +519,7 @@ impl Replicas {
 
     /// The number of attempts after which all replicas count as tried. One endpoint can lead to
     /// several replicas.
-    pub(crate) fn attempts_for_all(&self) -> usize {
+    pub(crate) fn attempts_per_round(&self) -> usize {
         self.len().max(REPLICAS_ASSUMED_MIN)
     }
 
@@ -553,7 +555,7 @@ impl Replicas {
 
 impl Request {
     fn remaining(&self) -> Duration {
-        self.deadline.saturating_sub(self.started.elapsed())
+        self.total_timeout.saturating_sub(self.started.elapsed())
     }
 }
 

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use trimtab_client_core::load_report::Loads;
 use trimtab_client_core::watch::protocol::{DisconnectReason, Event, WatchProtocol};
-use trimtab_client_core::watch::subscriptions::{Source, Subscriptions, UserId, ViewState};
+use trimtab_client_core::watch::subscriptions::{Source, SubscriberId, Subscriptions, ViewState};
 use trimtab_proto::v1::WatchResponse;
 
 use crate::error::{AttemptErrors, Error};
@@ -22,7 +22,7 @@ pub(crate) struct SharedSubscriptions {
     /// Notified when the watch of a service ends.
     pub(crate) ended: Notify,
     /// The errors of the replicas, while TLS prevents a connection to the registry. They are sent
-    /// again after each failed attempt, which wakes `until_untrusted`.
+    /// again after each failed attempt, which wakes `wait_for_auth_error`.
     untrusted: watch::Sender<Option<AttemptErrors>>,
 }
 
@@ -39,7 +39,7 @@ struct State {
 pub(crate) struct Subscription {
     shared: Arc<SharedSubscriptions>,
     service: Arc<str>,
-    user: UserId,
+    subscriber: SubscriberId,
     loads: Arc<Loads>,
     view_state: watch::Receiver<ViewState>,
 }
@@ -53,7 +53,7 @@ impl SharedSubscriptions {
     /// [`Error::Invalid`]: this client watches the maximum number of services.
     pub(crate) fn subscribe(self: &Arc<Self>, service: &Arc<str>) -> Result<Subscription, Error> {
         let mut state = self.lock();
-        let user = state.subscriptions.subscribe(service)?;
+        let subscriber = state.subscriptions.subscribe(service)?;
 
         let watched = state.subscriptions.get(service);
         let loads = watched.map(|watched| Arc::clone(watched.loads()));
@@ -61,7 +61,7 @@ impl SharedSubscriptions {
         let subscription = Subscription {
             shared: Arc::clone(self),
             service: Arc::clone(service),
-            user,
+            subscriber,
             loads: loads.unwrap_or_else(|| Arc::new(Loads::new(service))),
             view_state: published.subscribe(),
         };
@@ -155,7 +155,7 @@ impl Subscription {
 
     /// Waits until an attempt to connect fails because of TLS. Earlier attempts do not count: the
     /// files may have changed.
-    pub(crate) async fn until_untrusted(&self) -> Error {
+    pub(crate) async fn wait_for_auth_error(&self) -> Error {
         let mut attempts = self.shared.untrusted.subscribe();
         while attempts.changed().await.is_ok() {
             if let Some(error) = self.untrusted() {
@@ -172,7 +172,7 @@ impl Subscription {
     /// Reports that this balancer uses the view for all further calls, so that it can be acked.
     pub(crate) fn view_applied(&self, revision: u64, source: Source) {
         let subscriptions = &mut self.shared.lock().subscriptions;
-        subscriptions.view_applied(&self.service, self.user, revision, source);
+        subscriptions.view_applied(&self.service, self.subscriber, revision, source);
         self.shared.changed.notify_one();
     }
 }
@@ -180,7 +180,10 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
-        if state.subscriptions.unsubscribe(&self.service, self.user) {
+        if state
+            .subscriptions
+            .unsubscribe(&self.service, self.subscriber)
+        {
             state.published.remove(&self.service);
             self.shared.ended.notify_one();
         }

@@ -15,18 +15,18 @@ use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use wire::watch_response::Kind as Response;
 
-use crate::pace::pause_after;
 use crate::registry::failed_attempt::describe;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
 use crate::registry::subscriptions::SharedSubscriptions;
+use crate::throttle::throttle_delay;
 
 /// The maximum number of messages that the transport has received but not sent. Further messages
 /// wait in order.
-const UNSENT_MAX: usize = 64;
+const SEND_BUFFER_SIZE: usize = 64;
 
 /// The maximum number of responses that are read before they are applied.
-const RESPONSES_AT_ONCE: usize = 4_096;
+const RESPONSE_BATCH_SIZE: usize = 4_096;
 
 /// The time for a replica to read the last requests of a stream.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     replicas: &Replicas,
     channel: ReplicaChannel,
 ) -> Result<DisconnectReason, Status> {
-    let (sender, receiver) = mpsc::channel(UNSENT_MAX);
+    let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
     // Sends the first messages with the request that opens the stream.
     send_queued(protocol, subscriptions, &sender);
 
@@ -99,8 +99,8 @@ async fn exchange(
     let broken = |reason: &str| DisconnectReason::Broken(reason.to_owned());
     let opened = Instant::now();
     // This interval is a placeholder until the welcome of the replica sets the real one.
-    let mut reports = reports_every(OPEN_TIMEOUT);
-    let mut responses = responses.ready_chunks(RESPONSES_AT_ONCE);
+    let mut reports = report_timer(OPEN_TIMEOUT);
+    let mut responses = responses.ready_chunks(RESPONSE_BATCH_SIZE);
     let mut read_at = None;
 
     loop {
@@ -114,7 +114,7 @@ async fn exchange(
                     return Ok(broken("the replica ended the stream"));
                 };
 
-                let began = std::time::Instant::now();
+                let started = std::time::Instant::now();
                 let error = batch.iter().find_map(|message| message.as_ref().err().map(describe));
                 for response in merge_deltas(batch.into_iter().map_while(Result::ok).collect()) {
                     if let Some(Response::Revoked(revoked)) = &response.kind
@@ -124,14 +124,14 @@ async fn exchange(
                     }
                     let now = opened.elapsed();
                     if let Some(interval) = subscriptions.on_response(protocol, now, response)? {
-                        reports = reports_every(interval);
+                        reports = report_timer(interval);
                     }
                 }
 
                 if let Some(error) = error {
                     return Ok(DisconnectReason::Broken(error));
                 }
-                read_at = pause_after(began).map(|pause| Instant::now() + pause);
+                read_at = throttle_delay(started).map(|delay| Instant::now() + delay);
             }
             () = subscriptions.changed.notified() => {
                 subscriptions.read(|watched| protocol.on_subscriptions_changed(watched))?;
@@ -167,7 +167,7 @@ async fn next_responses<S: Stream + Unpin>(
 
 /// The first report comes at a random time within the interval, because many processes may start
 /// together.
-fn reports_every(interval: Duration) -> Interval {
+fn report_timer(interval: Duration) -> Interval {
     let first = interval.mul_f64(rand::random_range(0.1..=1.0));
     let mut reports = interval_at(Instant::now() + first, interval);
     reports.set_missed_tick_behavior(MissedTickBehavior::Delay);

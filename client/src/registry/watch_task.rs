@@ -99,7 +99,7 @@ impl FailedConnections {
 
     /// The errors about TLS, if there are any and all endpoints have failed.
     fn untrusted(&self, replicas: &Replicas) -> Option<AttemptErrors> {
-        let all_failed = self.count >= replicas.attempts_for_all();
+        let all_failed = self.count >= replicas.attempts_per_round();
         (all_failed && !self.untrusted.is_empty()).then(|| AttemptErrors(self.untrusted.clone()))
     }
 }
@@ -108,11 +108,11 @@ fn log(reason: &DisconnectReason, was_established: bool, replica: &str) {
     match reason {
         DisconnectReason::Idle => {}
         DisconnectReason::GoingAway(_) => tracing::debug!(%replica, "the replica is stopping"),
-        DisconnectReason::Moving => tracing::debug!(%replica, "moving to another replica"),
+        DisconnectReason::MaxAge => tracing::debug!(%replica, "moving to another replica"),
         DisconnectReason::Stale | DisconnectReason::LostLeader => {
             tracing::debug!(%replica, "the replica has no leader")
         }
-        DisconnectReason::OtherRegistry => {
+        DisconnectReason::ClusterMismatch => {
             tracing::info!(%replica, "another cluster answers here, searching the known one");
         }
         DisconnectReason::Broken(reason) if was_established => {

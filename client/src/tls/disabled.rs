@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 
 use crate::error::Error;
-use crate::tls::shared::{Accepted, ConnectError, Proof};
+use crate::tls::shared::{Accepted, ConnectError, PeerVerification};
 
 pub(crate) type ClientStream = TcpStream;
 pub(crate) type ServerStream = TcpStream;
@@ -75,11 +75,16 @@ pub(crate) async fn accept(
 }
 
 impl InstanceTls {
-    pub(crate) fn new(_: Option<Credentials>, proof: Option<&Proof>) -> Result<Self, Error> {
-        match proof {
+    pub(crate) fn new(
+        _: Option<Credentials>,
+        verification: Option<&PeerVerification>,
+    ) -> Result<Self, Error> {
+        match verification {
             None => Ok(Self),
-            Some(Proof::OwnCa { .. }) => Err(needs_feature("BalancerBuilder::tls_ca")),
-            Some(Proof::Identity(_)) => Err(needs_feature("BalancerBuilder::identity")),
+            Some(PeerVerification::CustomCa { .. }) => {
+                Err(needs_feature("BalancerBuilder::tls_ca"))
+            }
+            Some(PeerVerification::Identity(_)) => Err(needs_feature("BalancerBuilder::identity")),
         }
     }
 

@@ -105,14 +105,14 @@ pub(crate) async fn accept(
 
     Ok(Accepted {
         identity: certificate.map(|certificate| certificate.identity.as_str().into()),
-        refused: until_refused(client_chain(&stream), credentials, revoked),
+        rejected: wait_until_rejected(client_chain(&stream), credentials, revoked),
         stream,
     })
 }
 
 /// Returns when the caller could not connect again. A certificate can be revoked, expire, or lose
 /// its CA while the connection is open.
-async fn until_refused(
+async fn wait_until_rejected(
     chain: Option<CertificateChain>,
     credentials: Credentials,
     mut revoked: watch::Receiver<HashSet<Identity>>,

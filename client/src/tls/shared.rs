@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 /// What all instances of a service must prove, whatever the registry says.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Proof {
+pub(crate) enum PeerVerification {
     /// A certificate that another CA has signed.
-    OwnCa {
+    CustomCa {
         file: PathBuf,
         /// The DNS name or IP address in the certificate.
         server_name: String,
@@ -33,5 +33,5 @@ pub(crate) struct Accepted<S, R> {
     /// The identity that the caller has proven. `None`: the connection has no TLS.
     pub(crate) identity: Option<Arc<str>>,
     /// A future that returns when the certificate of the caller is no longer accepted.
-    pub(crate) refused: R,
+    pub(crate) rejected: R,
 }

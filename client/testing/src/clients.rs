@@ -13,7 +13,7 @@ pub struct Clients {
     /// The registered instances, sorted by service and id.
     pub registrations: Vec<RegisteredInstance>,
     /// The number of attempts to register that the registry has refused.
-    pub refused_registrations: u64,
+    pub rejected_registrations: u64,
     pub(crate) loads: BTreeMap<(String, String), ReportedLoad>,
     pub(crate) instance_errors: BTreeMap<(String, String), u64>,
 }

@@ -17,9 +17,9 @@ pub(crate) enum Mode {
     /// They work.
     Open,
     /// They stay open, but transfer nothing.
-    Silent,
+    Unresponsive,
     /// They are reset.
-    Cut,
+    Reset,
 }
 
 /// One connection.
@@ -43,15 +43,15 @@ impl Connection {
     fn poll_mode(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Poll::Ready(mode) = Pin::new(&mut self.modes).poll_next(cx) {
             // `None` means that the registry was dropped.
-            self.mode = mode.unwrap_or(Mode::Cut);
-            if self.mode == Mode::Cut {
+            self.mode = mode.unwrap_or(Mode::Reset);
+            if self.mode == Mode::Reset {
                 break;
             }
         }
         match self.mode {
             Mode::Open => Poll::Ready(Ok(())),
-            Mode::Silent => Poll::Pending,
-            Mode::Cut => Poll::Ready(Err(ErrorKind::ConnectionReset.into())),
+            Mode::Unresponsive => Poll::Pending,
+            Mode::Reset => Poll::Ready(Err(ErrorKind::ConnectionReset.into())),
         }
     }
 }

@@ -10,16 +10,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1 as wire;
 use wire::discovery_server::Discovery;
-use wire::watch_request::Kind as Ask;
-use wire::watch_response::Kind as Answer;
+use wire::watch_request::Kind as RequestKind;
+use wire::watch_response::Kind as ResponseKind;
 
 use crate::fake_service::FakeService;
 use crate::state::Shared;
 
 /// The maximum number of unsent messages of one stream.
-const UNSENT_MAX: usize = 64;
+const SEND_BUFFER_SIZE: usize = 64;
 
-pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Serves the views of the published services.
 #[derive(Debug)]
@@ -37,13 +37,13 @@ struct Session {
 
 #[tonic::async_trait]
 impl Discovery for FakeDiscovery {
-    type WatchStream = Answers<wire::WatchResponse>;
+    type WatchStream = ResponseStream<wire::WatchResponse>;
 
     async fn watch(
         &self,
         request: Request<Streaming<wire::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (sender, receiver) = mpsc::channel(UNSENT_MAX);
+        let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
         let session = Session {
             shared: Arc::clone(&self.0),
             sender,
@@ -97,29 +97,29 @@ impl Session {
     async fn run(mut self, mut requests: Streaming<wire::WatchRequest>) {
         let mut published = self.shared.published.subscribe();
         loop {
-            let goes_on = tokio::select! {
+            let keep_running = tokio::select! {
                 () = self.sender.closed() => false,
-                ask = requests.message() => match ask {
-                    Ok(Some(wire::WatchRequest { kind: Some(ask) })) => self.on_request(ask).await,
+                request = requests.message() => match request {
+                    Ok(Some(wire::WatchRequest { kind: Some(request) })) => self.on_request(request).await,
                     Ok(Some(_)) => true,
                     Ok(None) | Err(_) => false,
                 },
                 changed = published.changed() => changed.is_ok() && self.send_changes().await,
             };
-            if !goes_on {
+            if !keep_running {
                 break;
             }
         }
 
         if let Some(stream) = self.stream {
-            self.shared.update(|state| state.left(stream));
+            self.shared.update(|state| state.disconnected(stream));
         }
     }
 
     /// Handles a request. Returns whether the stream continues.
-    async fn on_request(&mut self, ask: Ask) -> bool {
+    async fn on_request(&mut self, request: RequestKind) -> bool {
         let Some(stream) = self.stream else {
-            let Ask::Hello(hello) = ask else {
+            let RequestKind::Hello(hello) = request else {
                 let status = Status::invalid_argument("the first message must be hello");
                 let _ = self.sender.send(Err(status)).await;
                 return false;
@@ -127,38 +127,38 @@ impl Session {
 
             let (stream, welcome) = self.shared.update(|state| state.welcome(hello));
             self.stream = Some(stream);
-            return self.send(Answer::Welcome(welcome)).await;
+            return self.send(ResponseKind::Welcome(welcome)).await;
         };
 
         let shared = Arc::clone(&self.shared);
-        match ask {
-            Ask::Subscribe(known) => {
-                let answer = shared.update(|state| {
+        match request {
+            RequestKind::Subscribe(known) => {
+                let response = shared.update(|state| {
                     state.subscribed(stream, &known.service);
-                    state.answer(&known.service)
+                    state.view_response(&known.service)
                 });
-                self.sent.insert(known.service.clone(), revision(&answer));
+                self.sent.insert(known.service.clone(), revision(&response));
 
-                let is_known = matches!(&answer, Answer::View(view)
+                let is_known = matches!(&response, ResponseKind::View(view)
                     if view.revision == known.known_revision
                         && view.checksum == known.known_checksum);
-                let answer = if is_known {
-                    Answer::Unchanged(wire::Unchanged {
+                let response = if is_known {
+                    ResponseKind::Unchanged(wire::Unchanged {
                         service: known.service,
                         revision: known.known_revision,
                     })
                 } else {
-                    answer
+                    response
                 };
-                return self.send(answer).await;
+                return self.send(response).await;
             }
-            Ask::Unsubscribe(gone) => {
-                self.sent.remove(&gone.service);
-                shared.update(|state| state.unsubscribed(stream, &gone.service));
+            RequestKind::Unsubscribe(unsubscribe) => {
+                self.sent.remove(&unsubscribe.service);
+                shared.update(|state| state.unsubscribed(stream, &unsubscribe.service));
             }
-            Ask::Ack(ack) => shared.update(|state| state.acknowledged(stream, &ack)),
-            Ask::LoadReports(reports) => shared.update(|state| state.reported(reports)),
-            Ask::Hello(_) => return false,
+            RequestKind::Ack(ack) => shared.update(|state| state.acknowledged(stream, &ack)),
+            RequestKind::LoadReports(reports) => shared.update(|state| state.reported(reports)),
+            RequestKind::Hello(_) => return false,
         }
         true
     }
@@ -167,16 +167,16 @@ impl Session {
     async fn send_changes(&mut self) -> bool {
         let services: Vec<String> = self.sent.keys().cloned().collect();
         for service in services {
-            let answer = self.shared.state().answer(&service);
-            let newest = revision(&answer);
-            if self.sent.insert(service, newest) != Some(newest) && !self.send(answer).await {
+            let response = self.shared.state().view_response(&service);
+            let newest = revision(&response);
+            if self.sent.insert(service, newest) != Some(newest) && !self.send(response).await {
                 return false;
             }
         }
         true
     }
 
-    async fn send(&self, kind: Answer) -> bool {
+    async fn send(&self, kind: ResponseKind) -> bool {
         let response = wire::WatchResponse {
             kind: Some(kind),
             possibly_stale: false,
@@ -186,9 +186,9 @@ impl Session {
 }
 
 /// The revision of a view; 0 for a service that is not registered.
-fn revision(answer: &Answer) -> u64 {
-    match answer {
-        Answer::View(view) => view.revision,
+fn revision(response: &ResponseKind) -> u64 {
+    match response {
+        ResponseKind::View(view) => view.revision,
         _ => 0,
     }
 }

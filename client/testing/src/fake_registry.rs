@@ -29,7 +29,7 @@ use trimtab_client::Error;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause between attempts to bind the port again.
-const BIND_PAUSE: Duration = Duration::from_millis(5);
+const BIND_BACKOFF: Duration = Duration::from_millis(5);
 
 /// The maximum number of accepted connections that wait for the server.
 const BACKLOG: usize = 16;
@@ -42,13 +42,13 @@ const CLUSTER: u64 = 1;
 pub struct FakeRegistry {
     address: SocketAddr,
     shared: Arc<Shared>,
-    running: Option<Running>,
+    running: Option<ServerHandle>,
     /// Keeps other tests from getting the port while the registry is stopped.
     _reservation: Option<TcpSocket>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct ServerHandle {
     mode: watch::Sender<Mode>,
     accepting: JoinHandle<()>,
     serving: JoinHandle<()>,
@@ -74,7 +74,7 @@ impl FakeRegistry {
         Ok(Self {
             address,
             _reservation: reservation,
-            running: Some(Running::start(listener, &shared)),
+            running: Some(ServerHandle::start(listener, &shared)),
             shared,
         })
     }
@@ -128,11 +128,11 @@ impl FakeRegistry {
     /// Waits until `condition` is true.
     ///
     /// # Errors
-    /// [`Error::Deadline`]: the condition was not true within a minute. The message contains
-    /// `what`.
+    /// [`Error::DeadlineExceeded`]: the condition was not true within a minute. The message contains
+    /// `description`.
     pub async fn until(
         &self,
-        what: &str,
+        description: &str,
         condition: impl Fn(&Clients) -> bool,
     ) -> Result<Clients, Error> {
         let mut changed = self.shared.changed.subscribe();
@@ -151,8 +151,8 @@ impl FakeRegistry {
 
         timeout(WAIT_TIMEOUT, fulfilled)
             .await
-            .map_err(|_| Error::Deadline {
-                waiting_for: format!("{what}, with the clients {:?},", self.clients()),
+            .map_err(|_| Error::DeadlineExceeded {
+                waiting_for: format!("{description}, with the clients {:?},", self.clients()),
                 after: WAIT_TIMEOUT,
             })
     }
@@ -164,28 +164,28 @@ impl FakeRegistry {
 
     /// Expires the lease of an instance. Callers and the instance are informed.
     pub fn expire(&self, service: &str, id: &str) {
-        self.shared.update(|state| state.lose(service, id));
+        self.shared.update(|state| state.expire(service, id));
     }
 
     /// Refuses new registrations with this reason. `None` accepts them again.
-    pub fn refuse_registrations(&self, reason: Option<&str>) {
+    pub fn reject_registrations(&self, reason: Option<&str>) {
         self.shared
-            .update(|state| state.refusal = reason.map(str::to_owned));
+            .update(|state| state.rejection = reason.map(str::to_owned));
     }
 
     /// Sets the keepalive interval of instances that register from now on. Default: a third of
     /// their TTL.
-    pub fn renew_every(&self, interval: Duration) {
+    pub fn set_keepalive_interval(&self, interval: Duration) {
         self.shared
             .update(|state| state.keepalive_interval = Some(interval));
     }
 
     /// Removes all data, like a new registry on empty disks: it has another cluster id, and its
     /// revisions start again. Restart it to let callers notice.
-    pub fn found_anew(&self) {
+    pub fn recreate_cluster(&self) {
         self.shared.update(|state| {
             let next = state.cluster + 1;
-            state.found_anew(next);
+            state.recreate_cluster(next);
         });
     }
 
@@ -204,29 +204,33 @@ impl FakeRegistry {
     pub async fn restart(&mut self) -> io::Result<()> {
         self.stop().await;
 
-        let begun = Instant::now();
+        let started = Instant::now();
         let listener = loop {
             match TcpListener::bind(self.address).await {
                 Ok(listener) => break listener,
-                Err(error) if begun.elapsed() > WAIT_TIMEOUT => return Err(error),
-                Err(_) => sleep(BIND_PAUSE).await,
+                Err(error) if started.elapsed() > WAIT_TIMEOUT => return Err(error),
+                Err(_) => sleep(BIND_BACKOFF).await,
             }
         };
-        self.running = Some(Running::start(listener, &self.shared));
+        self.running = Some(ServerHandle::start(listener, &self.shared));
         Ok(())
     }
 
     /// With `true`, the registry accepts connections but sends and reads nothing, like a hanging
     /// machine.
-    pub fn set_silent(&self, silent: bool) {
+    pub fn set_unresponsive(&self, unresponsive: bool) {
         if let Some(running) = &self.running {
-            let mode = if silent { Mode::Silent } else { Mode::Open };
+            let mode = if unresponsive {
+                Mode::Unresponsive
+            } else {
+                Mode::Open
+            };
             running.mode.send_replace(mode);
         }
     }
 }
 
-impl Running {
+impl ServerHandle {
     fn start(listener: TcpListener, shared: &Arc<Shared>) -> Self {
         let mode = watch::Sender::new(Mode::Open);
         let (sender, incoming) = mpsc::channel(BACKLOG);
@@ -237,7 +241,7 @@ impl Running {
                 let Ok((stream, _)) = listener.accept().await else {
                     // No connection could be accepted. This may work again when another connection
                     // ends.
-                    sleep(BIND_PAUSE).await;
+                    sleep(BIND_BACKOFF).await;
                     continue;
                 };
                 let connection = Connection::new(stream, modes.subscribe());
@@ -267,7 +271,7 @@ impl Running {
     }
 
     async fn stop(mut self) {
-        self.mode.send_replace(Mode::Cut);
+        self.mode.send_replace(Mode::Reset);
         self.accepting.abort();
         self.serving.abort();
         // From here on, new connections are refused.
@@ -276,9 +280,9 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ServerHandle {
     fn drop(&mut self) {
-        self.mode.send_replace(Mode::Cut);
+        self.mode.send_replace(Mode::Reset);
         self.accepting.abort();
         self.serving.abort();
     }

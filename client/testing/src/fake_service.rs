@@ -8,7 +8,7 @@ use trimtab_client::Error;
 use trimtab_client::policy::Policy;
 
 /// The sum of all weights.
-const WHOLE: u32 = 10_000;
+const TOTAL_BASIS_POINTS: u32 = 10_000;
 
 /// A service with its weights, instances and policy.
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ pub struct FakeService {
     policy: Policy,
     rules: Vec<wire::Rule>,
     /// Groups that have or had weight.
-    carried: BTreeSet<String>,
+    had_weight: BTreeSet<String>,
     retiring: BTreeSet<String>,
     canary: String,
     /// The revision of the last change. `route_revision` is the revision of the last route change.
@@ -51,7 +51,7 @@ impl FakeService {
             instances: BTreeMap::new(),
             policy: Policy::default(),
             rules: Vec::new(),
-            carried: BTreeSet::new(),
+            had_weight: BTreeSet::new(),
             retiring: BTreeSet::new(),
             canary: String::new(),
             revision: 0,
@@ -70,7 +70,7 @@ impl FakeService {
     /// Adds an instance, or replaces the instance with the same id.
     #[must_use]
     pub fn instance(mut self, instance: FakeInstance) -> Self {
-        self.put(instance);
+        self.insert_instance(instance);
         self
     }
 
@@ -115,7 +115,7 @@ impl FakeService {
     }
 
     /// Adds an instance, or replaces the instance with the same id.
-    pub fn put(&mut self, instance: FakeInstance) {
+    pub fn insert_instance(&mut self, instance: FakeInstance) {
         self.instances.insert(instance.id.clone(), instance);
     }
 
@@ -129,7 +129,7 @@ impl FakeService {
     }
 
     /// Removes an instance. Returns false if it does not exist.
-    pub fn take_away(&mut self, id: &str) -> bool {
+    pub fn remove_instance(&mut self, id: &str) -> bool {
         self.instances.remove(id).is_some()
     }
 
@@ -147,13 +147,14 @@ impl FakeService {
 
     /// Works as in a real registry: the group of the first READY instance gets all calls, later
     /// groups get none.
-    pub(crate) fn welcome(&mut self, id: &str) {
-        if self.carried.is_empty()
+    pub(crate) fn activate_first_group(&mut self, id: &str) {
+        if self.had_weight.is_empty()
             && self.weights.is_empty()
             && let Some(instance) = self.instances.get(id)
             && instance.status == InstanceStatus::Ready
         {
-            self.weights.insert(instance.group.clone(), WHOLE);
+            self.weights
+                .insert(instance.group.clone(), TOTAL_BASIS_POINTS);
         }
     }
 
@@ -161,12 +162,16 @@ impl FakeService {
     ///
     /// # Errors
     /// [`Error::Invalid`]: the weights do not sum to 10,000.
-    pub(crate) fn at(mut self, revision: u64, before: Option<&Self>) -> Result<Self, Error> {
+    pub(crate) fn with_revision(
+        mut self,
+        revision: u64,
+        before: Option<&Self>,
+    ) -> Result<Self, Error> {
         self.weights.retain(|_, weight| *weight > 0);
         let sum: u64 = self.weights.values().map(|weight| u64::from(*weight)).sum();
-        if !self.weights.is_empty() && sum != u64::from(WHOLE) {
+        if !self.weights.is_empty() && sum != u64::from(TOTAL_BASIS_POINTS) {
             return Err(Error::Invalid(format!(
-                "the weights of {} sum to {sum}; they must sum to {WHOLE}, or there must be none",
+                "the weights of {} sum to {sum}; they must sum to {TOTAL_BASIS_POINTS}, or there must be none",
                 self.name
             ).into()));
         }
@@ -188,9 +193,9 @@ impl FakeService {
             .sort_by_key(|group| (position(group), self.weights.get(group)));
 
         if let Some(before) = before {
-            self.carried.extend(before.carried.iter().cloned());
+            self.had_weight.extend(before.had_weight.iter().cloned());
         }
-        self.carried.extend(self.weights.keys().cloned());
+        self.had_weight.extend(self.weights.keys().cloned());
         self.revision = revision;
         Ok(self)
     }
@@ -238,7 +243,7 @@ impl FakeService {
             wire::GroupState::Retiring
         } else if self.weights.contains_key(group) {
             wire::GroupState::Active
-        } else if self.carried.contains(group) {
+        } else if self.had_weight.contains(group) {
             wire::GroupState::Standby
         } else {
             wire::GroupState::Dark

@@ -9,11 +9,11 @@ use trimtab_proto::v1 as wire;
 use wire::register_batch_result::Result as BatchResult;
 use wire::registration_server::Registration;
 
-use crate::discovery::Answers;
+use crate::discovery::ResponseStream;
 use crate::state::Shared;
 
 /// The maximum number of unsent messages.
-const UNSENT_MAX: usize = 16;
+const SEND_BUFFER_SIZE: usize = 16;
 
 /// Registers instances, and answers their keepalives.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl Registration for FakeRegistrations {
         let requests = request.into_inner().requests;
         let results = requests.into_iter().map(|request| {
             let registered = self.0.update(|state| state.register(request));
-            let result = registered.map_or_else(refused, BatchResult::Registered);
+            let result = registered.map_or_else(rejected, BatchResult::Registered);
             wire::RegisterBatchResult {
                 result: Some(result),
             }
@@ -46,14 +46,14 @@ impl Registration for FakeRegistrations {
         Ok(Response::new(wire::RegisterBatchResponse { results }))
     }
 
-    type KeepaliveStream = Answers<wire::KeepaliveResponse>;
+    type KeepaliveStream = ResponseStream<wire::KeepaliveResponse>;
 
     async fn keepalive(
         &self,
         request: Request<Streaming<wire::KeepaliveRequest>>,
     ) -> Result<Response<Self::KeepaliveStream>, Status> {
         let mut requests = request.into_inner();
-        let (sender, receiver) = mpsc::channel(UNSENT_MAX);
+        let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
         let shared = Arc::clone(&self.0);
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
@@ -85,7 +85,7 @@ impl Registration for FakeRegistrations {
     }
 }
 
-fn refused(status: Status) -> BatchResult {
+fn rejected(status: Status) -> BatchResult {
     BatchResult::Rejected(wire::RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),

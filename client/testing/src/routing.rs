@@ -8,28 +8,28 @@ use tonic::{Request, Response, Status};
 use trimtab_proto::v1 as wire;
 use wire::routing_server::Routing;
 
-use crate::discovery::Answers;
+use crate::discovery::ResponseStream;
 use crate::state::Shared;
 
 /// The maximum number of unsent messages.
-const UNSENT_MAX: usize = 4;
+const SEND_BUFFER_SIZE: usize = 4;
 
 /// Answers requests for acks, and refuses all others.
 #[derive(Debug)]
 pub(crate) struct FakeRouting(pub(crate) Arc<Shared>);
 
-macro_rules! routing_with_acks_alone {
+macro_rules! impl_acks_only_routing {
     ($($name:ident: $request:ident => $response:ident),* $(,)?) => {
         #[tonic::async_trait]
         impl Routing for FakeRouting {
-            type AcksStream = Answers<wire::AcksResponse>;
+            type AcksStream = ResponseStream<wire::AcksResponse>;
 
             async fn acks(
                 &self,
                 request: Request<wire::AcksRequest>,
             ) -> Result<Response<Self::AcksStream>, Status> {
                 let request = request.into_inner();
-                let (sender, receiver) = mpsc::channel(UNSENT_MAX);
+                let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
                 tokio::spawn(send_progress(Arc::clone(&self.0), request, sender));
                 Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
             }
@@ -46,7 +46,7 @@ macro_rules! routing_with_acks_alone {
     };
 }
 
-routing_with_acks_alone! {
+impl_acks_only_routing! {
     shift: ShiftRequest => ShiftResponse,
     rollback: RollbackRequest => RollbackResponse,
     teardown: TeardownRequest => TeardownResponse,

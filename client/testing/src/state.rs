@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use trimtab_proto::duration::parse;
 use trimtab_proto::v1::{self as wire, InstanceStatus};
-use wire::watch_response::Kind as Answer;
+use wire::watch_response::Kind as ResponseKind;
 
 use crate::clients::{Caller, Clients, RegisteredInstance, ReportedLoad};
 use crate::fake_service::{FakeInstance, FakeService};
@@ -56,8 +56,8 @@ pub(crate) struct State {
     /// The service and id of each instance that is asked to shut down.
     retiring: BTreeSet<(String, String)>,
     /// If it is set, registrations are refused with this reason.
-    pub(crate) refusal: Option<String>,
-    refused_registrations: u64,
+    pub(crate) rejection: Option<String>,
+    rejected_registrations: u64,
     pub(crate) keepalive_interval: Option<Duration>,
 }
 
@@ -104,7 +104,7 @@ impl State {
     pub(crate) fn publish(&mut self, service: FakeService) -> Result<u64, Error> {
         let revision = self.revision + 1;
         let name = service.name().to_owned();
-        let service = service.at(revision, self.services.get(&name))?;
+        let service = service.with_revision(revision, self.services.get(&name))?;
         self.services.insert(name, service);
         self.revision = revision;
         Ok(revision)
@@ -118,7 +118,7 @@ impl State {
     }
 
     /// Resets the state, as if the registry were newly founded.
-    pub(crate) fn found_anew(&mut self, cluster: u64) {
+    pub(crate) fn recreate_cluster(&mut self, cluster: u64) {
         *self = Self {
             cluster,
             streams: self.streams,
@@ -126,10 +126,10 @@ impl State {
         };
     }
 
-    pub(crate) fn answer(&self, service: &str) -> Answer {
+    pub(crate) fn view_response(&self, service: &str) -> ResponseKind {
         match self.services.get(service) {
-            Some(found) => Answer::View(found.update()),
-            None => Answer::Absent(wire::Absent {
+            Some(found) => ResponseKind::View(found.update()),
+            None => ResponseKind::Absent(wire::Absent {
                 service: service.to_owned(),
                 revision: self.revision,
             }),
@@ -211,7 +211,7 @@ impl State {
         }
     }
 
-    pub(crate) fn left(&mut self, stream: u64) {
+    pub(crate) fn disconnected(&mut self, stream: u64) {
         self.callers.remove(&stream);
     }
 
@@ -246,7 +246,7 @@ impl State {
 }
 
 /// The status with which an instance is registered. Any status but STARTING counts as READY.
-fn declared(status: InstanceStatus) -> InstanceStatus {
+fn initial_status(status: InstanceStatus) -> InstanceStatus {
     match status {
         InstanceStatus::Starting => InstanceStatus::Starting,
         _ => InstanceStatus::Ready,
@@ -260,8 +260,8 @@ impl State {
         &mut self,
         request: wire::RegisterRequest,
     ) -> Result<wire::RegisterResponse, Status> {
-        if let Some(reason) = &self.refusal {
-            self.refused_registrations += 1;
+        if let Some(reason) = &self.rejection {
+            self.rejected_registrations += 1;
             return Err(Status::failed_precondition(reason.clone()));
         }
 
@@ -277,7 +277,7 @@ impl State {
         let instance = FakeInstance {
             id: requested.id.clone(),
             group: requested.group.clone(),
-            status: declared(requested.status()),
+            status: initial_status(requested.status()),
             address: requested.address,
             zone: requested.zone,
             capacity: if requested.capacity == 0 {
@@ -290,16 +290,16 @@ impl State {
 
         let revision = self.change(&request.service, |service| {
             for other in &others {
-                service.put(FakeInstance {
+                service.insert_instance(FakeInstance {
                     id: other.id.clone(),
                     address: other.address.clone(),
-                    status: declared(other.status()),
+                    status: initial_status(other.status()),
                     ..instance.clone()
                 });
-                service.welcome(&other.id);
+                service.activate_first_group(&other.id);
             }
-            service.put(instance);
-            service.welcome(&requested.id);
+            service.insert_instance(instance);
+            service.activate_first_group(&requested.id);
         });
 
         for id in others
@@ -364,25 +364,25 @@ impl State {
 
         let revision = self.change(&service, |service| {
             service.set_status(&id, status);
-            service.welcome(&id);
+            service.activate_first_group(&id);
         });
         Ok(wire::SetStatusResponse { revision })
     }
 
     pub(crate) fn deregister(&mut self, request: &wire::DeregisterRequest) -> u64 {
         match self.holder(request.lease.as_ref()) {
-            Ok((service, id)) => self.lose(&service, &id),
+            Ok((service, id)) => self.expire(&service, &id),
             Err(_) => self.revision,
         }
     }
 
     /// Removes an instance and its lease.
-    pub(crate) fn lose(&mut self, service: &str, id: &str) -> u64 {
+    pub(crate) fn expire(&mut self, service: &str, id: &str) -> u64 {
         let key = (service.to_owned(), id.to_owned());
         self.leases.remove(&key);
         self.retiring.remove(&key);
         self.change(service, |service| {
-            service.take_away(id);
+            service.remove_instance(id);
         })
     }
 
@@ -420,7 +420,7 @@ impl State {
             })
         });
         Clients {
-            refused_registrations: self.refused_registrations,
+            rejected_registrations: self.rejected_registrations,
             callers: self.callers.values().cloned().collect(),
             registrations: registrations.collect(),
             loads: self.loads.clone(),

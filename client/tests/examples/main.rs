@@ -32,7 +32,7 @@ impl Example {
     }
 
     /// Reads lines until one contains all `parts`. Returns that line.
-    fn says(&self, parts: &[&str]) -> String {
+    fn expect_line(&self, parts: &[&str]) -> String {
         loop {
             let line = self.0.line();
             // The output is shown if the test fails.
@@ -48,13 +48,13 @@ impl Example {
         self.0.signal(Signal::TERM);
     }
 
-    fn ends_well(mut self) {
+    fn assert_exits_cleanly(mut self) {
         let status = self.0.wait();
         assert!(status.success(), "{status}");
     }
 
     /// Stops the example. Panics if one of its calls failed.
-    fn fails_never(mut self) {
+    fn assert_no_failures(mut self) {
         self.terminate();
         self.0.wait();
         while let Some(line) = self.0.next_line() {
@@ -80,20 +80,20 @@ async fn a_caller_follows_a_switch_between_instances_that_come_and_go() {
     let endpoints = cluster.endpoints();
     let caller = Example::run("caller", "", &endpoints);
     let old = Example::run("instance", "v1", &endpoints);
-    old.says(&["INFO", "registered"]);
-    caller.says(&["item", "from v1"]);
+    old.expect_line(&["INFO", "registered"]);
+    caller.expect_line(&["item", "from v1"]);
 
     let new = Example::run("instance", "v2", &endpoints);
-    new.says(&["INFO", "registered"]);
+    new.expect_line(&["INFO", "registered"]);
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     let (operator, options) = (cluster.operator(), ChangeOptions::default());
     operator.shift(&[switch], &options).await.expect("switched");
-    caller.says(&["item", "from v2"]);
+    caller.expect_line(&["item", "from v2"]);
 
     old.terminate();
-    old.says(&["drained"]);
-    old.ends_well();
-    caller.says(&["item", "from v2"]);
+    old.expect_line(&["drained"]);
+    old.assert_exits_cleanly();
+    caller.expect_line(&["item", "from v2"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,12 +102,12 @@ async fn instance_registers_when_the_registry_returns_and_ends_in_order_on_sigte
     let endpoints = cluster.endpoints();
     cluster.stop(1).await;
     let instance = Example::run("instance", "v1", &endpoints);
-    instance.says(&["listening"]);
-    cluster.start_again(1).await;
-    instance.says(&["INFO", "registered"]);
+    instance.expect_line(&["listening"]);
+    cluster.restart(1).await;
+    instance.expect_line(&["INFO", "registered"]);
     instance.terminate();
-    instance.says(&["drained"]);
-    instance.ends_well();
+    instance.expect_line(&["drained"]);
+    instance.assert_exits_cleanly();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,18 +115,18 @@ async fn a_server_that_stops_in_order_fails_no_call() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
     let first = Example::run("instance", "v1", &endpoints);
-    first.says(&["INFO", "registered"]);
+    first.expect_line(&["INFO", "registered"]);
     let caller = Example::run("caller", "", &endpoints);
-    caller.says(&["item", "from v1"]);
+    caller.expect_line(&["item", "from v1"]);
     let second = Example::run("instance", "v1", &endpoints);
-    second.says(&["INFO", "registered"]);
+    second.expect_line(&["INFO", "registered"]);
     first.terminate();
-    first.says(&["told to stop"]);
-    first.says(&["drained"]);
-    first.says(&["stopped"]);
-    first.ends_well();
+    first.expect_line(&["told to stop"]);
+    first.expect_line(&["drained"]);
+    first.expect_line(&["stopped"]);
+    first.assert_exits_cleanly();
     // This reads all remaining lines of the caller.
-    caller.fails_never();
+    caller.assert_no_failures();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -142,11 +142,11 @@ async fn users_move_to_the_canary_and_never_back() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
     let old = Example::run("instance", "v1", &endpoints);
-    old.says(&["INFO", "registered"]);
+    old.expect_line(&["INFO", "registered"]);
     let new = Example::run("instance", "v2", &endpoints);
-    new.says(&["INFO", "registered"]);
+    new.expect_line(&["INFO", "registered"]);
     let users = Example::run("sticky_canary", "", &endpoints);
-    users.says(&["users on v1: 20, on v2: 0"]);
+    users.expect_line(&["users on v1: 20, on v2: 0"]);
     let mut on_new = 0;
     for share in [3_000, 7_000, 10_000] {
         let weights = BTreeMap::from([("v1".to_owned(), 10_000 - share), ("v2".to_owned(), share)]);
@@ -159,7 +159,7 @@ async fn users_move_to_the_canary_and_never_back() {
             number.parse().expect("a number")
         };
         loop {
-            let line = users.says(&["users on v1:"]);
+            let line = users.expect_line(&["users on v1:"]);
             assert!(count(&line) >= on_new, "a user moved back to v1: {line}");
             if count(&line) > on_new {
                 on_new = count(&line);
@@ -167,6 +167,6 @@ async fn users_move_to_the_canary_and_never_back() {
             }
         }
     }
-    users.says(&["users on v1: 0, on v2: 20"]);
-    users.fails_never();
+    users.expect_line(&["users on v1: 0, on v2: 20"]);
+    users.assert_no_failures();
 }

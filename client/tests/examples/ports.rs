@@ -19,7 +19,7 @@ async fn grpc_and_http_share_a_port_and_the_admin_port_shuts_down_with_it() {
         .env("TRIMTAB_ENDPOINTS", cluster.endpoints())
         .env("TRIMTAB_GROUP", "v1");
     let server = Example(Process::start_with_lines("multiple_ports", command));
-    server.says(&["INFO", "registered"]);
+    server.expect_line(&["INFO", "registered"]);
 
     let client = Client::new(&cluster.endpoints()).unwrap();
     let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
@@ -35,7 +35,7 @@ async fn grpc_and_http_share_a_port_and_the_admin_port_shuts_down_with_it() {
 
     // If either server ignored the signal, the grace period would expire with a warning.
     server.terminate();
-    server.says(&["drained"]);
+    server.expect_line(&["drained"]);
     assert!(server.0.line().contains("stopped"));
-    server.ends_well();
+    server.assert_exits_cleanly();
 }

@@ -29,20 +29,20 @@ fn start(name: &str, static_addresses: &str) -> (Example, SocketAddr) {
 }
 
 fn next_span(service: &Example) -> Span {
-    serde_json::from_str(&service.says(&["trace_id"])).unwrap()
+    serde_json::from_str(&service.expect_line(&["trace_id"])).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_trace_spans_all_three_services() {
     let (inventory, inventory_address) = start("inventory", "");
     let (prices, prices_address) = start("prices", "");
-    inventory.says(&["listening"]);
-    prices.says(&["listening"]);
+    inventory.expect_line(&["listening"]);
+    prices.expect_line(&["listening"]);
 
     let pinned = format!("inventory={inventory_address}; prices={prices_address}");
     let (storefront, address) = start("storefront", &pinned);
-    storefront.says(&["WARN", "static addresses", "prices"]);
-    storefront.says(&["listening"]);
+    storefront.expect_line(&["WARN", "static addresses", "prices"]);
+    storefront.expect_line(&["listening"]);
 
     fetch(&format!("http://{address}/items/7")).await.unwrap();
 

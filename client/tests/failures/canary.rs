@@ -12,7 +12,7 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::traffic::get;
 
 use crate::instance::{Fault, Instance};
-use crate::survival::retry_safe;
+use crate::resilience::retry_safe;
 
 /// The share of the canary, in basis points.
 const SHARE: u32 = 1_000;
@@ -20,7 +20,7 @@ const SHARE: u32 = 1_000;
 /// The number of calls before the canary starts.
 const BEFORE: u64 = 1;
 
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     old: Vec<Instance>,
     canary: Vec<Instance>,
@@ -29,7 +29,7 @@ struct Scene {
 
 /// Starts three instances of v1, and this many instances of the canary v2. All instances of the
 /// canary have the fault.
-async fn failing_canary(instances: usize, fault: Fault) -> Scene {
+async fn failing_canary(instances: usize, fault: Fault) -> Fixture {
     let cluster = Cluster::start(1).await;
     let old = Instance::registered(&cluster, "v1", 3).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
@@ -59,7 +59,7 @@ async fn failing_canary(instances: usize, fault: Fault) -> Scene {
     for instance in &canary {
         instance.fail(fault);
     }
-    Scene {
+    Fixture {
         cluster,
         old,
         canary,
@@ -77,18 +77,18 @@ fn share_of(balancer: &Balancer, group: &str) -> f64 {
 }
 
 async fn no_retry_safe_request_fails(instances: usize) {
-    let scene = failing_canary(instances, Fault::Errs(Code::Internal)).await;
-    let catalog = retry_safe(&scene.client).await;
+    let fixture = failing_canary(instances, Fault::Error(Code::Internal)).await;
+    let catalog = retry_safe(&fixture.client).await;
     for item_id in 0..1_000 {
-        let answer = get(&catalog, item_id).await.unwrap();
-        assert_eq!(answer.group, "v1");
+        let response = get(&catalog, item_id).await.unwrap();
+        assert_eq!(response.group, "v1");
     }
     // First attempts follow the weights. Retries are additional calls.
-    let of_canary: u64 = scene.canary.iter().map(Instance::requests).sum();
-    let of_old: u64 = scene.old.iter().map(Instance::requests).sum();
-    assert_eq!(of_old, 1_000 + BEFORE);
-    assert!(of_canary >= 99, "{of_canary}");
-    drop(scene.cluster);
+    let canary_count: u64 = fixture.canary.iter().map(Instance::requests).sum();
+    let old_count: u64 = fixture.old.iter().map(Instance::requests).sum();
+    assert_eq!(old_count, 1_000 + BEFORE);
+    assert!(canary_count >= 99, "{canary_count}");
+    drop(fixture.cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,8 +105,8 @@ async fn no_idempotent_call_fails_when_all_four_canary_instances_fail() {
 /// operator sees the failures.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_instance_of_a_canary_keeps_its_share_when_it_fails() {
-    let scene = failing_canary(1, Fault::Errs(Code::Internal)).await;
-    let balancer = scene.client.service("catalog").connect().await.unwrap();
+    let fixture = failing_canary(1, Fault::Error(Code::Internal)).await;
+    let balancer = fixture.client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
     let mut failed = 0_i32;
     for item_id in 0..1_000 {
@@ -116,7 +116,7 @@ async fn only_instance_of_a_canary_keeps_its_share_when_it_fails() {
         (99..=101).contains(&failed),
         "{failed} of 1,000 calls failed"
     );
-    assert_eq!(scene.canary[0].requests(), failed as u64);
+    assert_eq!(fixture.canary[0].requests(), failed as u64);
     assert_eq!(share_of(&balancer, "v2"), 10.0);
     let canary = &balancer.explain().groups[1].instances[0];
     assert!(!canary.ejected);

@@ -11,7 +11,7 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::traffic::{Traffic, get};
 
 use crate::instance::{Fault, Instance};
-use crate::survival::retry_safe;
+use crate::resilience::retry_safe;
 
 async fn shift(cluster: &Cluster, shift: ServiceShift) {
     let operator = cluster.operator();
@@ -55,7 +55,7 @@ async fn caller_keeps_its_subset_and_replaces_instances_that_are_down() {
     shift(&cluster, subsets).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let traffic = Traffic::start(&retry_safe(&client).await, 4);
-    traffic.goes_on(200).await;
+    traffic.wait_for_progress(200).await;
     let connected = async || -> Vec<usize> {
         let connected = |n: &usize| instances[*n].is_connected();
         (0..instances.len()).filter(connected).collect()
@@ -65,10 +65,10 @@ async fn caller_keeps_its_subset_and_replaces_instances_that_are_down() {
 
     let lost = subset[0];
     instances[lost].fail(Fault::Dead);
-    let of_others = |connected: &Vec<usize>| connected.len() == 3 && !connected.contains(&lost);
-    let filled = eventually("another instance in the subset", connected, of_others).await;
+    let other_counts = |connected: &Vec<usize>| connected.len() == 3 && !connected.contains(&lost);
+    let filled = eventually("another instance in the subset", connected, other_counts).await;
     assert!(subset[1..].iter().all(|stays| filled.contains(stays)));
-    traffic.goes_on(200).await;
+    traffic.wait_for_progress(200).await;
 
     instances[lost].heal();
     eventually("the first subset", connected, |now| *now == subset).await;

@@ -25,17 +25,17 @@ async fn one_stuck() -> (Cluster, Vec<Instance>, Client) {
 /// Makes calls until one goes to the stuck instance first. Returns the duration of that call.
 async fn until_stuck(catalog: &Catalog, stuck: &Instance) -> Duration {
     loop {
-        let (before, begun) = (stuck.requests(), Instant::now());
+        let (before, started) = (stuck.requests(), Instant::now());
         assert_eq!(get(catalog, 1).await.unwrap().instance_id, "v1-1");
         if stuck.requests() > before {
-            return begun.elapsed();
+            return started.elapsed();
         }
     }
 }
 
 /// Whether the call reached its deadline. A tonic server also enforces the deadline, with
 /// CANCELLED, and may be faster.
-fn is_late(status: &Status) -> bool {
+fn is_timeout(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
 }
 
@@ -53,10 +53,10 @@ async fn hedge_goes_to_another_instance_with_the_time_that_is_left() {
         .unwrap();
     let took = until_stuck(&CatalogClient::new(service), &instances[0]).await;
     assert!(took >= DELAY, "{took:?}");
-    let told = instances[1].time_left();
+    let propagated = instances[1].remaining_timeout();
     assert!(
-        told >= TOTAL.saturating_sub(took) && told <= TOTAL - DELAY,
-        "{told:?} are left of {TOTAL:?} after {took:?}"
+        propagated >= TOTAL.saturating_sub(took) && propagated <= TOTAL - DELAY,
+        "{propagated:?} are left of {TOTAL:?} after {took:?}"
     );
 }
 
@@ -90,8 +90,8 @@ async fn hedge_goes_to_an_instance_that_connects_later() {
         instances[1].heal();
     };
     let both = async { tokio::join!(get(&catalog, 1), heals) };
-    let (answered_by, ()) = timeout(WAIT_TIMEOUT, both).await.expect("a response");
-    assert_eq!(answered_by.unwrap().instance_id, "v1-1");
+    let (served_by, ()) = timeout(WAIT_TIMEOUT, both).await.expect("a response");
+    assert_eq!(served_by.unwrap().instance_id, "v1-1");
 }
 
 /// The process of the instance hangs. The client detects this with a second connection, and ends
@@ -124,22 +124,22 @@ async fn first_response_of_hedged_attempts_counts() {
     let mut catalog = CatalogClient::new(service.connect().await.unwrap());
     let call = async move { catalog.get_item(GetItemRequest { item_id: 1 }).await };
     let call = tokio::spawn(call);
-    let asked = async || -> Vec<u64> { instances.iter().map(Instance::requests).collect() };
-    eventually("a call to each instance", asked, |requests| {
+    let requested = async || -> Vec<u64> { instances.iter().map(Instance::requests).collect() };
+    eventually("a call to each instance", requested, |requests| {
         *requests == [1, 1]
     })
     .await;
     // The first attempt has the longer time limit.
-    let first = if instances[0].time_left() > instances[1].time_left() {
+    let first = if instances[0].remaining_timeout() > instances[1].remaining_timeout() {
         &instances[0]
     } else {
         &instances[1]
     };
     first.heal();
-    let answer = timeout(WAIT_TIMEOUT, call).await.expect("a response");
-    let answer = answer.unwrap().unwrap();
-    assert!(answer.extensions().get::<PickInfo>().is_some());
-    assert_eq!(answer.into_inner().instance_id, first.id);
+    let response = timeout(WAIT_TIMEOUT, call).await.expect("a response");
+    let response = response.unwrap().unwrap();
+    assert!(response.extensions().get::<PickInfo>().is_some());
+    assert_eq!(response.into_inner().instance_id, first.id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,10 +150,10 @@ async fn call_that_is_not_idempotent_has_one_attempt_until_its_deadline() {
     let deadline = Deadline::after(Duration::from_millis(300));
     let mut request = Request::new(GetItemRequest { item_id: 1 });
     request.extensions_mut().insert(deadline);
-    let begun = Instant::now();
+    let started = Instant::now();
     let status = catalog.get_item(request).await.unwrap_err();
-    let took = begun.elapsed();
-    assert!(is_late(&status), "{status}");
+    let took = started.elapsed();
+    assert!(is_timeout(&status), "{status}");
     assert!(took >= Duration::from_millis(290), "{took:?}");
     let requests: u64 = instances.iter().map(Instance::requests).sum();
     assert_eq!(requests, 1);

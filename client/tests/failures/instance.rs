@@ -5,9 +5,9 @@ use std::time::Duration;
 use tonic::Code;
 use trimtab_client::Deadline;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::instance::{self, Behaviour};
+use trimtab_tests::instance::{self, Behavior};
 
-use crate::wire::{Passage, Wire};
+use crate::fault_proxy::{FaultProxy, ProxyMode};
 
 /// A fault of an instance or its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,16 +24,16 @@ pub enum Fault {
     /// The instance delays each response by this many milliseconds.
     Slow(u64),
     /// The network delays all data by this many milliseconds.
-    Far(u64),
+    Latency(u64),
     /// The instance responds with this error.
-    Errs(Code),
+    Error(Code),
 }
 
 /// An instance behind a proxy that simulates network faults.
 pub struct Instance {
     pub id: String,
     server: instance::Instance,
-    wire: Wire,
+    proxy: FaultProxy,
 }
 
 impl Instance {
@@ -41,7 +41,7 @@ impl Instance {
         let server = instance::Instance::start(group, id);
         Self {
             id: id.to_owned(),
-            wire: Wire::to(server.address().parse().unwrap()).await,
+            proxy: FaultProxy::start(server.address().parse().unwrap()).await,
             server,
         }
     }
@@ -51,7 +51,7 @@ impl Instance {
         let mut instances = Vec::new();
         for number in 0..count {
             let instance = Self::start(group, &format!("{group}-{number}")).await;
-            let address = instance.wire.address().to_string();
+            let address = instance.proxy.address().to_string();
             cluster
                 .register_at(1, "catalog", group, &instance.id, &address)
                 .await;
@@ -67,44 +67,44 @@ impl Instance {
 
     /// The number of connections that were opened to the instance.
     pub fn connections(&self) -> u64 {
-        self.wire.accepted()
+        self.proxy.accepted()
     }
 
     /// Whether a caller is connected.
     pub fn is_connected(&self) -> bool {
-        self.wire.is_in_use()
+        self.proxy.is_in_use()
     }
 
     /// The time that was left for the newest call when it was sent. Zero if it had no deadline.
-    pub fn time_left(&self) -> Duration {
+    pub fn remaining_timeout(&self) -> Duration {
         let deadline = Deadline::from_headers(self.server.metadata().as_ref());
-        deadline.map(Deadline::left).unwrap_or_default()
+        deadline.map(Deadline::remaining).unwrap_or_default()
     }
 
     pub fn fail(&self, fault: Fault) {
-        let (behaviour, passage) = match fault {
-            Fault::Dead => (Behaviour::Responds, Passage::Closed),
-            Fault::Frozen => (Behaviour::Responds, Passage::Blocked),
-            Fault::Stuck => (Behaviour::Hangs, Passage::Clear),
+        let (behavior, mode) = match fault {
+            Fault::Dead => (Behavior::Responds, ProxyMode::Closed),
+            Fault::Frozen => (Behavior::Responds, ProxyMode::Blocked),
+            Fault::Stuck => (Behavior::Hangs, ProxyMode::Clear),
             // SETTINGS and WINDOW_UPDATE have about 55 bytes. The first response headers end after
             // 84 bytes or more.
-            Fault::Resets => (Behaviour::Responds, Passage::ResetAfter(75)),
+            Fault::Resets => (Behavior::Responds, ProxyMode::ResetAfter(75)),
             Fault::Slow(millis) => {
                 let time = Duration::from_millis(millis);
-                (Behaviour::RespondsAfter(time), Passage::Clear)
+                (Behavior::RespondsAfter(time), ProxyMode::Clear)
             }
-            Fault::Far(millis) => {
+            Fault::Latency(millis) => {
                 let each = Duration::from_millis(millis);
-                (Behaviour::Responds, Passage::Delayed(each))
+                (Behavior::Responds, ProxyMode::Delayed(each))
             }
-            Fault::Errs(code) => (Behaviour::Fails(code), Passage::Clear),
+            Fault::Error(code) => (Behavior::Fails(code), ProxyMode::Clear),
         };
-        self.server.set_behaviour(behaviour);
-        self.wire.set(passage);
+        self.server.set_behavior(behavior);
+        self.proxy.set(mode);
     }
 
     pub fn heal(&self) {
-        self.server.set_behaviour(Behaviour::Responds);
-        self.wire.set(Passage::Clear);
+        self.server.set_behavior(Behavior::Responds);
+        self.proxy.set(ProxyMode::Clear);
     }
 }

@@ -12,8 +12,8 @@
 mod canary;
 mod connections;
 mod deadlines;
+mod fault_proxy;
 mod instance;
 mod outliers;
-mod survival;
+mod resilience;
 mod telemetry;
-mod wire;

@@ -14,10 +14,10 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::traffic::{Catalog, Traffic, get};
 
 use crate::instance::{Fault, Instance};
-use crate::survival::retry_safe;
+use crate::resilience::retry_safe;
 
 /// An ejection that does not end during a test, also on a slow machine.
-fn lasting() -> OutlierPolicy {
+fn long_ejection() -> OutlierPolicy {
     OutlierPolicy {
         base_ejection: Duration::from_secs(600),
         ..OutlierPolicy::default()
@@ -25,7 +25,7 @@ fn lasting() -> OutlierPolicy {
 }
 
 async fn set(cluster: &Cluster, outliers: OutlierPolicy) {
-    obey(
+    set_policy(
         cluster,
         Policy {
             outliers,
@@ -35,7 +35,7 @@ async fn set(cluster: &Cluster, outliers: OutlierPolicy) {
     .await;
 }
 
-async fn obey(cluster: &Cluster, policy: Policy) {
+async fn set_policy(cluster: &Cluster, policy: Policy) {
     let mut shift = ServiceShift::new("catalog", ShiftTarget::Keep);
     shift.policy = Some(policy);
     let operator = cluster.operator();
@@ -50,19 +50,19 @@ async fn plain(client: &Client) -> Catalog {
 
 /// Makes calls until `instance` has received at least 5, and none of the last 500. Returns the
 /// number of failed calls.
-async fn until_left_out(catalog: &Catalog, instance: &Instance) -> u64 {
-    let begun = Instant::now();
-    let (at_first, mut failed) = (instance.requests(), 0);
+async fn wait_for_ejection(catalog: &Catalog, instance: &Instance) -> u64 {
+    let started = Instant::now();
+    let (initial, mut failed) = (instance.requests(), 0);
     loop {
         let before = instance.requests();
         for item_id in 0..500 {
             failed += u64::from(get(catalog, item_id).await.is_err());
         }
         let after = instance.requests();
-        if after == before && after >= at_first + 5 {
+        if after == before && after >= initial + 5 {
             return failed;
         }
-        let patient = begun.elapsed() < WAIT_TIMEOUT;
+        let patient = started.elapsed() < WAIT_TIMEOUT;
         assert!(patient, "{after} calls to it, {failed} calls failed");
     }
 }
@@ -71,28 +71,28 @@ async fn until_left_out(catalog: &Catalog, instance: &Instance) -> u64 {
 async fn an_instance_that_fails_five_calls_in_a_row_gets_no_more() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 5).await;
-    set(&cluster, lasting()).await;
+    set(&cluster, long_ejection()).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let catalog = plain(&client).await;
     for item_id in 0..50 {
         get(&catalog, item_id).await.unwrap();
     }
-    instances[0].fail(Fault::Errs(Code::Internal));
-    let failed = until_left_out(&catalog, &instances[0]).await;
+    instances[0].fail(Fault::Error(Code::Internal));
+    let failed = wait_for_ejection(&catalog, &instances[0]).await;
     assert!((5..=10).contains(&failed), "{failed} calls failed");
 }
 
 /// One of three instances hangs. Repeats `call`, which must have a time limit, until that instance
 /// is ejected.
-async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
+async fn assert_ejected_on_hang(call: impl AsyncFn(Catalog)) {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 3).await;
     // With least-loaded balancing, the hung instance would get few calls.
-    let in_turn = Policy {
+    let round_robin = Policy {
         balancing: Balancing::RoundRobin,
         ..Policy::default()
     };
-    obey(&cluster, in_turn).await;
+    set_policy(&cluster, round_robin).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let balancer = client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
@@ -133,7 +133,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_calls_reach_their_deadline() {
-    is_left_out_when_it_hangs(async |mut catalog| {
+    assert_ejected_on_hang(async |mut catalog| {
         let mut request = Request::new(GetItemRequest { item_id: 1 });
         request.extensions_mut().insert(Deadline::after(LIMIT));
         let _ = catalog.get_item(request).await;
@@ -144,7 +144,7 @@ async fn hanging_instance_is_ejected_when_calls_reach_their_deadline() {
 /// The server also reads the `grpc-timeout` header, and ends the call with CANCELLED.
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_its_server_enforces_the_deadline() {
-    is_left_out_when_it_hangs(async |mut catalog| {
+    assert_ejected_on_hang(async |mut catalog| {
         let mut request = Request::new(GetItemRequest { item_id: 1 });
         request.set_timeout(LIMIT);
         let _ = catalog.get_item(request).await;
@@ -154,7 +154,7 @@ async fn hanging_instance_is_ejected_when_its_server_enforces_the_deadline() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_callers_drop_their_calls() {
-    is_left_out_when_it_hangs(async |catalog| {
+    assert_ejected_on_hang(async |catalog| {
         let _ = timeout(REQUEST_TIMEOUT, get(&catalog, 1)).await;
     })
     .await;
@@ -172,7 +172,7 @@ async fn recovered_instance_gets_requests_again() {
     let client = Client::new(&cluster.endpoints()).unwrap();
     let balancer = client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
-    instances[0].fail(Fault::Errs(Code::Unavailable));
+    instances[0].fail(Fault::Error(Code::Unavailable));
     // The ejection is too short to be seen in the calls of a slow machine.
     let ejection = async {
         while !balancer.explain().groups[0]
@@ -185,10 +185,13 @@ async fn recovered_instance_gets_requests_again() {
     };
     timeout(WAIT_TIMEOUT, ejection).await.expect("an ejection");
     instances[0].heal();
-    let (before, begun) = (instances[0].requests(), Instant::now());
+    let (before, started) = (instances[0].requests(), Instant::now());
     while instances[0].requests() == before {
         get(&catalog, 1).await.unwrap();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "the instance gets no calls");
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "the instance gets no calls"
+        );
     }
 }
 
@@ -198,20 +201,20 @@ async fn no_call_fails_when_half_of_six_fail_and_half_may_be_ejected() {
     let instances = Instance::registered(&cluster, "v1", 6).await;
     let half = OutlierPolicy {
         max_ejected_percent: 50,
-        ..lasting()
+        ..long_ejection()
     };
     set(&cluster, half).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let traffic = Traffic::start(&retry_safe(&client).await, 8);
-    traffic.goes_on(500).await;
+    traffic.wait_for_progress(500).await;
     // The instances fail one after another. If three failed at once, all three attempts of a call
     // could fail.
     for instance in &instances[..3] {
-        instance.fail(Fault::Errs(Code::Internal));
-        traffic.goes_on(1_000).await;
+        instance.fail(Fault::Error(Code::Internal));
+        traffic.wait_for_progress(1_000).await;
     }
     let before: u64 = instances[..3].iter().map(Instance::requests).sum();
-    traffic.goes_on(1_000).await;
+    traffic.wait_for_progress(1_000).await;
     let after: u64 = instances[..3].iter().map(Instance::requests).sum();
     assert_eq!(before, after, "the three instances are ejected");
     let (requests, failures) = traffic.end().await;
@@ -230,7 +233,7 @@ async fn group_whose_instances_all_fail_still_gets_calls() {
     let client = Client::new(&cluster.endpoints()).unwrap();
     let catalog = plain(&client).await;
     for instance in &instances {
-        instance.fail(Fault::Errs(Code::Internal));
+        instance.fail(Fault::Error(Code::Internal));
     }
     for item_id in 0..200 {
         let status = get(&catalog, item_id).await.unwrap_err();
@@ -240,13 +243,16 @@ async fn group_whose_instances_all_fail_still_gets_calls() {
         instance.heal();
     }
     let before: Vec<u64> = instances.iter().map(Instance::requests).collect();
-    let begun = Instant::now();
+    let started = Instant::now();
     while instances
         .iter()
         .zip(&before)
         .any(|(instance, before)| instance.requests() == *before)
     {
         get(&catalog, 1).await.unwrap();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "an instance gets no calls");
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "an instance gets no calls"
+        );
     }
 }

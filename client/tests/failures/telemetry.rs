@@ -18,12 +18,12 @@ use crate::instance::{Fault, Instance};
 
 /// A recorder with the values of all metrics, by name and labels.
 #[derive(Clone, Default)]
-struct Collected(Arc<Mutex<BTreeMap<String, Arc<Number>>>>);
+struct TestRecorder(Arc<Mutex<BTreeMap<String, Arc<Number>>>>);
 
 #[derive(Default)]
 struct Number(AtomicU64);
 
-impl Collected {
+impl TestRecorder {
     fn number(&self, key: &Key) -> Arc<Number> {
         let labels: Vec<String> = key
             .labels()
@@ -33,13 +33,11 @@ impl Collected {
         Arc::clone(self.0.lock().unwrap().entry(name).or_default())
     }
 
-    /// The sum of all metrics whose name and labels start with `beginning`.
-    fn sum(&self, beginning: &str) -> f64 {
+    /// The sum of all metrics whose name and labels start with `prefix`.
+    fn sum(&self, prefix: &str) -> f64 {
         let numbers = self.0.lock().unwrap();
-        let of_these = numbers
-            .iter()
-            .filter(|(name, _)| name.starts_with(beginning));
-        of_these
+        let matching = numbers.iter().filter(|(name, _)| name.starts_with(prefix));
+        matching
             .map(|(_, number)| f64::from_bits(number.0.load(Ordering::SeqCst)))
             .sum()
     }
@@ -93,7 +91,7 @@ impl HistogramFn for Number {
     }
 }
 
-impl Recorder for Collected {
+impl Recorder for TestRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -113,9 +111,9 @@ impl Recorder for Collected {
 
 #[tokio::test]
 async fn calls_repeats_and_ejections_are_counted_by_group() {
-    let collected = Collected::default();
+    let recorder = TestRecorder::default();
     // The client runs on this thread, so this recorder gets its metrics.
-    let _guard = metrics::set_default_local_recorder(&collected);
+    let _guard = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 2).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
@@ -125,40 +123,40 @@ async fn calls_repeats_and_ejections_are_counted_by_group() {
         get(&catalog, item_id).await.unwrap();
     }
     let requests = "trimtab_client_requests_total{service=catalog,group=v1,outcome=success}";
-    assert_eq!(collected.get(requests), 100.0);
+    assert_eq!(recorder.get(requests), 100.0);
     let seconds = "trimtab_client_request_duration_seconds{service=catalog,group=v1}";
-    assert_eq!(collected.get(seconds), 100.0);
+    assert_eq!(recorder.get(seconds), 100.0);
     let up = "trimtab_client_instances{service=catalog,group=v1,state=connected}";
-    assert_eq!(collected.get(up), 2.0);
+    assert_eq!(recorder.get(up), 2.0);
     assert_eq!(
-        collected.get("trimtab_client_unreachable_weight_ratio{service=catalog}"),
+        recorder.get("trimtab_client_unreachable_weight_ratio{service=catalog}"),
         0.0
     );
-    let revision = collected.get("trimtab_client_revision{service=catalog}");
+    let revision = recorder.get("trimtab_client_revision{service=catalog}");
     assert!(revision >= 1.0, "{revision}");
 
-    instances[0].fail(Fault::Errs(Code::Internal));
+    instances[0].fail(Fault::Error(Code::Internal));
     let ejected = "trimtab_client_ejected_instances{service=catalog,group=v1}";
     let mut requests_made = 0;
-    while collected.get(ejected) == 0.0 {
+    while recorder.get(ejected) == 0.0 {
         get(&catalog, 1).await.unwrap();
         requests_made += 1;
         assert!(requests_made < 100_000, "it is not ejected");
     }
     let failed = "trimtab_client_requests_total{service=catalog,group=v1,outcome=failure}";
-    assert!(collected.get(failed) >= 5.0);
+    assert!(recorder.get(failed) >= 5.0);
     let retries = "trimtab_client_retries_total{service=catalog,reason=failed}";
-    assert_eq!(collected.get(retries), collected.get(failed));
+    assert_eq!(recorder.get(retries), recorder.get(failed));
     let ejections =
         "trimtab_client_ejections_total{service=catalog,group=v1,reason=consecutive_failures}";
-    assert_eq!(collected.get(ejections), 1.0);
+    assert_eq!(recorder.get(ejections), 1.0);
 }
 
 #[tokio::test]
 async fn calls_are_counted_by_instance_if_enabled() {
-    let collected = Collected::default();
+    let recorder = TestRecorder::default();
     // The client runs on this thread, so this recorder gets its metrics.
-    let _guard = metrics::set_default_local_recorder(&collected);
+    let _guard = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start(1).await;
     let _instances = Instance::registered(&cluster, "v1", 2).await;
     for wanted in [false, true] {
@@ -169,7 +167,7 @@ async fn calls_are_counted_by_instance_if_enabled() {
             get(&catalog, item_id).await.unwrap();
         }
         let counted =
-            collected.sum("trimtab_client_instance_requests_total{service=catalog,group=v1,");
+            recorder.sum("trimtab_client_instance_requests_total{service=catalog,group=v1,");
         assert_eq!(counted, if wanted { 100.0 } else { 0.0 });
     }
 }

@@ -6,8 +6,8 @@ use prost::Message;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use trimtab_proto::digest;
-use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{Route, View, ViewDelta, ViewUpdate, WatchResponse, Welcome};
 use trimtab_tests::simulated_caller::Caller;
 
@@ -23,8 +23,8 @@ fn view(revision: u64) -> View {
     }
 }
 
-fn delta(revision: u64, ack_after_ms: u32) -> Answer {
-    Answer::Delta(ViewDelta {
+fn delta(revision: u64, ack_after_ms: u32) -> ResponseKind {
+    ResponseKind::Delta(ViewDelta {
         service: SERVICE.into(),
         from_revision: revision - 1,
         revision,
@@ -34,9 +34,9 @@ fn delta(revision: u64, ack_after_ms: u32) -> Answer {
     })
 }
 
-fn whole(revision: u64) -> Answer {
+fn full_view(revision: u64) -> ResponseKind {
     let bytes = view(revision).encode_to_vec();
-    Answer::View(ViewUpdate {
+    ResponseKind::View(ViewUpdate {
         service: SERVICE.into(),
         revision,
         checksum: trimtab_proto::checksum(&bytes),
@@ -46,10 +46,10 @@ fn whole(revision: u64) -> Answer {
 
 /// Processes a response, and uses its view. `None` stands for the next timeout. Returns the
 /// revisions that the caller acknowledges.
-fn take(caller: &mut Caller, at_ms: u64, answer: Option<Answer>) -> Vec<u64> {
+fn take(caller: &mut Caller, at_ms: u64, response: Option<ResponseKind>) -> Vec<u64> {
     let mut rng = SmallRng::seed_from_u64(1);
     let now = Duration::from_millis(at_ms);
-    match answer {
+    match response {
         Some(kind) => {
             receive(caller, now, kind);
             caller.apply_view(SERVICE, now, &mut rng);
@@ -60,24 +60,24 @@ fn take(caller: &mut Caller, at_ms: u64, answer: Option<Answer>) -> Vec<u64> {
     sent_acks(caller)
 }
 
-fn receive(caller: &mut Caller, now: Duration, kind: Answer) {
+fn receive(caller: &mut Caller, now: Duration, kind: ResponseKind) {
     let is_accepted = accepts(caller, now, kind);
     assert!(is_accepted);
 }
 
-fn accepts(caller: &mut Caller, now: Duration, kind: Answer) -> bool {
-    let answer = WatchResponse {
+fn accepts(caller: &mut Caller, now: Duration, kind: ResponseKind) -> bool {
+    let response = WatchResponse {
         kind: Some(kind),
         possibly_stale: false,
     };
     let mut rng = SmallRng::seed_from_u64(1);
-    caller.on_response(now, answer, &mut rng).is_ok()
+    caller.on_response(now, response, &mut rng).is_ok()
 }
 
 fn sent_acks(caller: &mut Caller) -> Vec<u64> {
     let sent = std::iter::from_fn(|| caller.next_request());
     let acks = sent.filter_map(|request| match request.kind {
-        Some(Ask::Ack(ack)) => Some(ack.revision),
+        Some(RequestKind::Ack(ack)) => Some(ack.revision),
         _ => None,
     });
     acks.collect()
@@ -87,8 +87,12 @@ fn sent_acks(caller: &mut Caller) -> Vec<u64> {
 fn ack_waits_as_long_as_the_registry_asks_and_covers_later_deltas() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     caller.open(Duration::ZERO);
-    take(&mut caller, 0, Some(Answer::Welcome(Welcome::default())));
-    assert_eq!(take(&mut caller, 10, Some(whole(1))), [1]);
+    take(
+        &mut caller,
+        0,
+        Some(ResponseKind::Welcome(Welcome::default())),
+    );
+    assert_eq!(take(&mut caller, 10, Some(full_view(1))), [1]);
     assert_eq!(take(&mut caller, 20, Some(delta(2, 0))), [2]);
 
     assert_eq!(take(&mut caller, 100, Some(delta(3, 50))), [0; 0]);
@@ -101,22 +105,26 @@ fn ack_waits_as_long_as_the_registry_asks_and_covers_later_deltas() {
 fn delayed_ack_of_a_routine_change_does_not_delay_that_of_a_later_update() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     caller.open(Duration::ZERO);
-    take(&mut caller, 0, Some(Answer::Welcome(Welcome::default())));
-    assert_eq!(take(&mut caller, 0, Some(whole(1))), [1]);
+    take(
+        &mut caller,
+        0,
+        Some(ResponseKind::Welcome(Welcome::default())),
+    );
+    assert_eq!(take(&mut caller, 0, Some(full_view(1))), [1]);
 
     assert_eq!(take(&mut caller, 100, Some(delta(2, 2_500))), [0; 0]);
     assert_eq!(take(&mut caller, 200, Some(delta(3, 250))), [0; 0]);
     assert_eq!(take(&mut caller, 450, None), [3]);
 
     assert_eq!(take(&mut caller, 500, Some(delta(4, 2_500))), [0; 0]);
-    assert_eq!(take(&mut caller, 600, Some(whole(5))), [5]);
+    assert_eq!(take(&mut caller, 600, Some(full_view(5))), [5]);
 }
 
 #[test]
 fn view_of_an_earlier_cluster_is_not_acknowledged_to_its_successor() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     let welcome = |cluster_id, restored_from| {
-        Answer::Welcome(Welcome {
+        ResponseKind::Welcome(Welcome {
             cluster_id,
             restored_from,
             ..Welcome::default()
@@ -124,14 +132,14 @@ fn view_of_an_earlier_cluster_is_not_acknowledged_to_its_successor() {
     };
     caller.open(Duration::ZERO);
     take(&mut caller, 0, Some(welcome(1, 0)));
-    assert_eq!(take(&mut caller, 0, Some(whole(5))), [5]);
+    assert_eq!(take(&mut caller, 0, Some(full_view(5))), [5]);
 
     caller.open(Duration::ZERO);
     let is_accepted = accepts(&mut caller, Duration::ZERO, welcome(2, 1));
     assert!(!is_accepted, "another endpoint may have cluster 1");
     caller.open(Duration::from_secs(1));
     receive(&mut caller, Duration::ZERO, welcome(2, 1));
-    receive(&mut caller, Duration::ZERO, whole(1));
+    receive(&mut caller, Duration::ZERO, full_view(1));
     // Calls still use revision 5 of the earlier cluster.
     caller.acknowledge(SERVICE, caller.used(SERVICE));
     assert_eq!(sent_acks(&mut caller), [0; 0]);
@@ -147,16 +155,16 @@ fn first_view_of_an_up_to_date_replica_replaces_any_known_view() {
             is_current,
             ..Welcome::default()
         };
-        take(caller, 0, Some(Answer::Welcome(welcome)));
+        take(caller, 0, Some(ResponseKind::Welcome(welcome)));
     };
     open(&mut caller, true);
-    take(&mut caller, 0, Some(whole(1_000)));
+    take(&mut caller, 0, Some(full_view(1_000)));
     open(&mut caller, false);
-    take(&mut caller, 0, Some(whole(5)));
+    take(&mut caller, 0, Some(full_view(5)));
     assert_eq!(caller.used(SERVICE), 1_000);
 
     open(&mut caller, true);
-    assert_eq!(take(&mut caller, 0, Some(whole(5))), [5]);
-    take(&mut caller, 0, Some(whole(4)));
+    assert_eq!(take(&mut caller, 0, Some(full_view(5))), [5]);
+    take(&mut caller, 0, Some(full_view(4)));
     assert_eq!(caller.used(SERVICE), 5);
 }

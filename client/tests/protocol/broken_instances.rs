@@ -144,7 +144,7 @@ where
 async fn serve<F>(
     stream: TcpStream,
     streams: u32,
-    answer: impl Fn(Request<RecvStream>, SendResponse<Bytes>) -> F,
+    handler: impl Fn(Request<RecvStream>, SendResponse<Bytes>) -> F,
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -152,12 +152,12 @@ async fn serve<F>(
     builder.max_concurrent_streams(streams);
     let mut connection = builder.handshake(stream).await.unwrap();
     while let Some(Ok((request, response))) = connection.accept().await {
-        tokio::spawn(answer(request, response));
+        tokio::spawn(handler(request, response));
     }
 }
 
 /// Never ends the response to `/stream`. Ends all others at once.
-async fn stream_or_answer(request: Request<RecvStream>, mut response: SendResponse<Bytes>) {
+async fn stream_or_respond(request: Request<RecvStream>, mut response: SendResponse<Bytes>) {
     let is_stream = request.uri().path() == "/stream";
     let _body = response.send_response(Response::new(()), !is_stream);
     if is_stream {
@@ -166,11 +166,11 @@ async fn stream_or_answer(request: Request<RecvStream>, mut response: SendRespon
     }
 }
 
-async fn client_of(instances: &[&str]) -> (FakeRegistry, Client) {
+async fn client_for(instances: &[&str]) -> (FakeRegistry, Client) {
     let registry = FakeRegistry::start().await.unwrap();
     let mut service = FakeService::new("catalog").weight("v1", 10_000);
     for address in instances {
-        service.put(FakeInstance::new(*address, "v1", *address));
+        service.insert_instance(FakeInstance::new(*address, "v1", *address));
     }
     registry.publish(service).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
@@ -228,7 +228,7 @@ fn broken_responses() -> Vec<(&'static str, Vec<u8>)> {
 async fn call_to_instance_that_breaks_the_protocol_ends_with_an_error() {
     for (name, response) in broken_responses() {
         let broken = BrokenInstance::start(response).await;
-        let (_registry, client) = client_of(&[&broken.address]).await;
+        let (_registry, client) = client_for(&[&broken.address]).await;
         let service = client
             .service("catalog")
             .timeout(Duration::from_millis(300));
@@ -246,14 +246,14 @@ async fn idempotent_call_to_instance_that_breaks_the_protocol_is_answered_by_ano
     // does not retry.
     for (name, response) in broken_responses().into_iter().take(5) {
         let broken = BrokenInstance::start(response).await;
-        let (_registry, client) = client_of(&[&broken.address, &other.address()]).await;
+        let (_registry, client) = client_for(&[&broken.address, &other.address()]).await;
         let service = client.service("catalog").idempotent(true);
         let service = service.hedge_after(Duration::from_millis(100));
         let catalog = CatalogClient::new(service.connect().await.unwrap());
         while broken.requests() == 0 {
-            let answer = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
-            let answer = answer.expect("the call ends");
-            assert_eq!(answer.expect(name).instance_id, "other");
+            let result = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
+            let result = result.expect("the call ends");
+            assert_eq!(result.expect(name).instance_id, "other");
         }
     }
 }
@@ -262,7 +262,7 @@ async fn idempotent_call_to_instance_that_breaks_the_protocol_is_answered_by_ano
 async fn request_that_the_instance_did_not_process_goes_to_another() {
     let leaving = BrokenInstance::start(go_away(0)).await;
     let other = Instance::start("v1", "other");
-    let (_registry, client) = client_of(&[&leaving.address, &other.address()]).await;
+    let (_registry, client) = client_for(&[&leaving.address, &other.address()]).await;
     let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     // These calls are not idempotent.
     while leaving.requests() < 3 {
@@ -273,7 +273,7 @@ async fn request_that_the_instance_did_not_process_goes_to_another() {
 #[tokio::test]
 async fn refused_stream_that_cannot_be_resent_counts_against_the_release() {
     let refusing = BrokenInstance::start(go_away(0)).await;
-    let (registry, client) = client_of(&[&refusing.address]).await;
+    let (registry, client) = client_for(&[&refusing.address]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
 
     let frames = tokio_stream::pending::<Result<Frame<Bytes>, Status>>();
@@ -299,9 +299,9 @@ async fn stream_that_was_not_sent_goes_to_another_instance() {
             _ => std::future::pending().await,
         }
     });
-    let staying = listen(|_, stream| serve(stream, 100, stream_or_answer));
+    let staying = listen(|_, stream| serve(stream, 100, stream_or_respond));
     let (leaving, staying) = (leaving.await, staying.await);
-    let (_registry, client) = client_of(&[&leaving, &staying]).await;
+    let (_registry, client) = client_for(&[&leaving, &staying]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     let is_grpc = |response: &Response<_>| response.headers().contains_key("content-type");
     let _unfinished = loop {
@@ -320,8 +320,8 @@ async fn stream_that_was_not_sent_goes_to_another_instance() {
 
 #[tokio::test]
 async fn long_streams_leave_ordinary_calls_free_streams() {
-    let instance = listen(|_, stream| serve(stream, 10, stream_or_answer)).await;
-    let (_registry, client) = client_of(&[&instance]).await;
+    let instance = listen(|_, stream| serve(stream, 10, stream_or_respond)).await;
+    let (_registry, client) = client_for(&[&instance]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     let mut streams = Vec::new();
     for _ in 0..25 {
@@ -332,8 +332,8 @@ async fn long_streams_leave_ordinary_calls_free_streams() {
 
 #[tokio::test]
 async fn call_without_free_stream_fails_when_none_is_freed_in_time() {
-    let instance = listen(|_, stream| serve(stream, 1, stream_or_answer)).await;
-    let (_registry, client) = client_of(&[&instance]).await;
+    let instance = listen(|_, stream| serve(stream, 1, stream_or_respond)).await;
+    let (_registry, client) = client_for(&[&instance]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     // One stream on each of the 8 connections that the client may open.
     let mut streams = Vec::new();
@@ -355,7 +355,7 @@ async fn call_without_free_stream_fails_when_none_is_freed_in_time() {
 #[tokio::test]
 async fn quiet_call_sends_no_pings() {
     let quiet = BrokenInstance::start(vec![]).await;
-    let (_registry, client) = client_of(&[&quiet.address]).await;
+    let (_registry, client) = client_for(&[&quiet.address]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     let call = tokio::spawn(async move { post(&balancer, "/", Body::empty()).await });
     let connections = async || quiet.counts.connections.load(Ordering::SeqCst);
@@ -391,7 +391,7 @@ async fn call_to_instance_that_hangs_ends_after_the_instance_was_removed() {
             }
         }
     });
-    let (registry, client) = client_of(&[&instance.await]).await;
+    let (registry, client) = client_for(&[&instance.await]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     let call = tokio::spawn(async move { post(&balancer, "/", Body::empty()).await });
     received.recv().await.unwrap();
@@ -412,11 +412,11 @@ async fn slow_call_to_server_that_no_longer_listens_is_answered() {
         let slow = |request, response| async {
             // Longer than the client needs to detect a hung server.
             sleep(Duration::from_secs(10)).await;
-            stream_or_answer(request, response).await;
+            stream_or_respond(request, response).await;
         };
         serve(stream, 100, slow).await;
     });
-    let (_registry, client) = client_of(&[&address]).await;
+    let (_registry, client) = client_for(&[&address]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     post(&balancer, "/", Body::empty()).await.unwrap();
 }
@@ -430,7 +430,7 @@ async fn response_ends_at_the_deadline_though_more_of_it_is_there() {
     ]
     .concat();
     let instance = BrokenInstance::start(endless).await;
-    let (_registry, client) = client_of(&[&instance.address]).await;
+    let (_registry, client) = client_for(&[&instance.address]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     let mut request = Request::post("/").body(Body::empty()).unwrap();
     let deadline = Deadline::after(Duration::from_millis(300));

@@ -14,7 +14,7 @@ use trimtab_tests::instance::Instance;
 use crate::registry::Registry;
 use crate::watching::{call, plain};
 
-fn caching(dir: &Path, registry: &Registry) -> Client {
+fn caching_client(dir: &Path, registry: &Registry) -> Client {
     let client = Client::builder().cache_dir(dir.join("views"));
     client.endpoints(&registry.endpoint()).build().unwrap()
 }
@@ -24,7 +24,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.unwrap().path()).collect()
 }
 
-fn is_kept(dir: &Path) -> bool {
+fn is_cached(dir: &Path) -> bool {
     let name = |path: &PathBuf| path.to_string_lossy().into_owned();
     files(dir)
         .iter()
@@ -34,19 +34,19 @@ fn is_kept(dir: &Path) -> bool {
 
 /// Starts a registry with cluster id 7, and a client that caches revision 10 of `catalog`. Then
 /// stops both.
-async fn earlier_life(dir: &Path, instances: &[Instance]) -> Registry {
+async fn populate_cache(dir: &Path, instances: &[Instance]) -> Registry {
     let mut registry = Registry::start();
     registry.state.cluster.store(7, Ordering::SeqCst);
     registry.state.publish(plain(10, instances));
-    let client = caching(dir, &registry);
+    let client = caching_client(dir, &registry);
     let balancer = client.service("catalog").connect().await.unwrap();
     assert_eq!(balancer.source(), Some(ViewSource::Registry));
-    until("the view on disk", || is_kept(dir)).await;
+    until("the view on disk", || is_cached(dir)).await;
     registry.kill();
     registry
 }
 
-fn is(balancer: &Balancer, revision: u64, source: ViewSource) -> bool {
+fn has_view(balancer: &Balancer, revision: u64, source: ViewSource) -> bool {
     balancer.revision() == revision && balancer.source() == Some(source)
 }
 
@@ -65,30 +65,33 @@ async fn assert_has_no_view(client: &Client) {
 async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
     let dir = TempDir::new().unwrap();
     let mut v1 = Instance::start_group("v1", 3);
-    let mut registry = earlier_life(dir.path(), &v1).await;
+    let mut registry = populate_cache(dir.path(), &v1).await;
     // An instance of the cached view has ended since.
     v1[0].kill();
 
-    let client = caching(dir.path(), &registry);
+    let client = caching_client(dir.path(), &registry);
     let service = client.service("catalog").idempotent(true);
     let starting = service.connect();
     let balancer = timeout(WAIT_TIMEOUT, starting).await.unwrap().unwrap();
-    assert!(is(&balancer, 10, ViewSource::Disk), "{balancer:?}");
+    assert!(has_view(&balancer, 10, ViewSource::Disk), "{balancer:?}");
     for _ in 0..100 {
         call(&balancer).await;
     }
 
-    registry.state.asked.lock().unwrap().clear();
+    registry.state.request_log.lock().unwrap().clear();
     registry.restart();
     until("the same view, from the registry", || {
-        is(&balancer, 10, ViewSource::Registry)
+        has_view(&balancer, 10, ViewSource::Registry)
     })
     .await;
     // The client does not send the revision of the cached view.
     assert_eq!(registry.state.subscribes()[0].known_revision, 0);
     until("the ack", || registry.state.acks("catalog") == [10]).await;
     registry.state.publish(plain(11, &v1[1..]));
-    until("the live view", || is(&balancer, 11, ViewSource::Registry)).await;
+    until("the live view", || {
+        has_view(&balancer, 11, ViewSource::Registry)
+    })
+    .await;
     call(&balancer).await;
 }
 
@@ -96,8 +99,8 @@ async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
 async fn first_call_of_a_lazy_balancer_uses_the_cache() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
-    let registry = earlier_life(dir.path(), &v1).await;
-    let client = caching(dir.path(), &registry);
+    let registry = populate_cache(dir.path(), &v1).await;
+    let client = caching_client(dir.path(), &registry);
     let balancer = client.service("catalog").connect_lazy().unwrap();
     call(&balancer).await;
     assert_eq!(balancer.source(), Some(ViewSource::Disk));
@@ -107,18 +110,21 @@ async fn first_call_of_a_lazy_balancer_uses_the_cache() {
 async fn view_of_the_registry_replaces_the_cached_one() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
-    let mut registry = earlier_life(dir.path(), &v1).await;
+    let mut registry = populate_cache(dir.path(), &v1).await;
     registry.restart();
     registry.state.publish(plain(12, &v1));
-    let client = caching(dir.path(), &registry);
+    let client = caching_client(dir.path(), &registry);
     let balancer = client.service("catalog").connect().await.unwrap();
-    assert!(is(&balancer, 12, ViewSource::Registry), "{balancer:?}");
+    assert!(
+        has_view(&balancer, 12, ViewSource::Registry),
+        "{balancer:?}"
+    );
 
     // When a service is removed, the client deletes its cached view.
     registry.state.remove("catalog", 13);
-    until("the deletion of the cached view", || !is_kept(dir.path())).await;
+    until("the deletion of the cached view", || !is_cached(dir.path())).await;
     registry.kill();
-    let client = caching(dir.path(), &registry);
+    let client = caching_client(dir.path(), &registry);
     assert_has_no_view(&client).await;
 }
 
@@ -126,8 +132,8 @@ async fn view_of_the_registry_replaces_the_cached_one() {
 async fn lagging_replica_does_not_replace_a_newer_cached_view() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
-    let mut registry = earlier_life(dir.path(), &v1).await;
-    let client = caching(dir.path(), &registry);
+    let mut registry = populate_cache(dir.path(), &v1).await;
+    let client = caching_client(dir.path(), &registry);
     let balancer = client.service("catalog").connect().await.unwrap();
     registry.state.publish(plain(9, &v1));
     registry.restart();
@@ -137,7 +143,7 @@ async fn lagging_replica_does_not_replace_a_newer_cached_view() {
     .await;
     registry.state.publish(plain(10, &v1));
     until("the known revision from the registry", || {
-        is(&balancer, 10, ViewSource::Registry)
+        has_view(&balancer, 10, ViewSource::Registry)
     })
     .await;
     assert!(!registry.state.acks("catalog").contains(&9));
@@ -149,13 +155,13 @@ async fn lagging_replica_does_not_replace_a_newer_cached_view() {
 async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
-    let mut registry = earlier_life(dir.path(), &v1).await;
-    let client = caching(dir.path(), &registry);
+    let mut registry = populate_cache(dir.path(), &v1).await;
+    let client = caching_client(dir.path(), &registry);
     let balancer = client.service("catalog").connect().await.unwrap();
-    assert!(is(&balancer, 10, ViewSource::Disk));
+    assert!(has_view(&balancer, 10, ViewSource::Disk));
 
     registry.state.cluster.store(8, Ordering::SeqCst);
-    registry.state.asked.lock().unwrap().clear();
+    registry.state.request_log.lock().unwrap().clear();
     registry.state.remove("catalog", 1);
     registry.restart();
     until("a subscription", || !registry.state.subscribes().is_empty()).await;
@@ -163,7 +169,7 @@ async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     call(&balancer).await;
     registry.state.publish(plain(3, &v1));
     until("the new cluster's view", || {
-        is(&balancer, 3, ViewSource::Registry)
+        has_view(&balancer, 3, ViewSource::Registry)
     })
     .await;
     until("its ack", || registry.state.acks("catalog") == [3]).await;
@@ -174,14 +180,14 @@ async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
 async fn cached_view_of_a_replaced_cluster_is_removed() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
-    let mut registry = earlier_life(dir.path(), &v1).await;
+    let mut registry = populate_cache(dir.path(), &v1).await;
     let old = files(dir.path()).pop().unwrap();
     registry.state.cluster.store(8, Ordering::SeqCst);
     registry.restart();
-    let client = caching(dir.path(), &registry);
+    let client = caching_client(dir.path(), &registry);
     let _balancer = client.service("catalog").connect().await.unwrap();
     until("only the view of the new cluster", || {
-        !old.exists() && is_kept(dir.path())
+        !old.exists() && is_cached(dir.path())
     })
     .await;
 }
@@ -190,7 +196,7 @@ async fn cached_view_of_a_replaced_cluster_is_removed() {
 async fn damaged_cache_file_fails_no_start() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
-    let mut registry = earlier_life(dir.path(), &v1).await;
+    let mut registry = populate_cache(dir.path(), &v1).await;
     let path = files(dir.path()).pop().unwrap();
     let whole = fs::read(&path).unwrap();
     let mut flipped = whole.clone();
@@ -198,12 +204,12 @@ async fn damaged_cache_file_fails_no_start() {
     let bad: [&[u8]; 4] = [b"", b"hello", &whole[..whole.len() - 1], &flipped];
     for bytes in bad {
         fs::write(&path, bytes).unwrap();
-        let client = caching(dir.path(), &registry);
+        let client = caching_client(dir.path(), &registry);
         assert_has_no_view(&client).await;
     }
     // The client uses the view of the registry, and replaces the damaged file.
     registry.restart();
-    let client = caching(dir.path(), &registry);
+    let client = caching_client(dir.path(), &registry);
     client.service("catalog").connect().await.unwrap();
     until("a valid cache file", || {
         fs::read(&path).unwrap().len() == whole.len()
@@ -215,10 +221,10 @@ async fn damaged_cache_file_fails_no_start() {
 async fn cache_of_another_registry_is_neither_used_nor_removed() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
-    let _gone = earlier_life(dir.path(), &v1).await;
+    let _gone = populate_cache(dir.path(), &v1).await;
     let mut elsewhere = Registry::start();
     elsewhere.kill();
-    let client = caching(dir.path(), &elsewhere);
+    let client = caching_client(dir.path(), &elsewhere);
     assert_has_no_view(&client).await;
     let kept = files(dir.path()).pop().unwrap();
     elsewhere.state.cluster.store(8, Ordering::SeqCst);
@@ -240,7 +246,7 @@ async fn unwritable_cache_directory_fails_no_call() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
-    let client = caching(dir.path(), &registry);
+    let client = caching_client(dir.path(), &registry);
     let balancer = client.service("catalog").connect().await.unwrap();
     call(&balancer).await;
     registry.state.publish(plain(11, &v1));

@@ -10,7 +10,7 @@ use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_testing::{FakeRegistry, InstanceStatus};
 use trimtab_tests::eventually::{WAIT_TIMEOUT, until};
-use trimtab_tests::instance::{Behaviour, Instance};
+use trimtab_tests::instance::{Behavior, Instance};
 
 use crate::watching::call;
 
@@ -23,7 +23,7 @@ async fn no_call_fails_when_instances_leave_in_order() {
     let mut instances = Vec::new();
     for number in 0..4 {
         let instance = Instance::start("v1", &format!("i{number}"));
-        instance.set_behaviour(Behaviour::RespondsAfter(Duration::from_millis(5)));
+        instance.set_behavior(Behavior::RespondsAfter(Duration::from_millis(5)));
         let address = instance.address();
         let registered = serving.register("catalog", "v1", address).id(&instance.id);
         instances.push((instance, registered.start().await.unwrap()));
@@ -73,10 +73,10 @@ async fn drain_names_a_hanging_caller_and_ends_at_its_timeout() {
 
     // A caller that hangs, because its runtime is blocked.
     let endpoint = registry.endpoint();
-    let (go_on, waits) = mpsc::channel::<()>();
+    let (resume, waits) = mpsc::channel::<()>();
     let (hanging, hangs) = mpsc::channel::<()>();
-    let is_to_hang = Arc::new(AtomicBool::new(false));
-    let told_to_hang = Arc::clone(&is_to_hang);
+    let should_hang = Arc::new(AtomicBool::new(false));
+    let hang_requested = Arc::clone(&should_hang);
     let caller = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -90,7 +90,7 @@ async fn drain_names_a_hanging_caller_and_ends_at_its_timeout() {
                 .unwrap();
             let balancer = client.service("catalog").connect().await.unwrap();
             call(&balancer).await;
-            while !told_to_hang.load(Ordering::SeqCst) {
+            while !hang_requested.load(Ordering::SeqCst) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             hanging.send(()).unwrap();
@@ -101,14 +101,14 @@ async fn drain_names_a_hanging_caller_and_ends_at_its_timeout() {
         clients.acknowledged("catalog") > Some(0)
     });
     confirmed.await.unwrap();
-    is_to_hang.store(true, Ordering::SeqCst);
+    should_hang.store(true, Ordering::SeqCst);
     hangs.recv_timeout(WAIT_TIMEOUT).unwrap();
     let draining = timeout(WAIT_TIMEOUT, registration.drain(Duration::from_millis(300)));
     let drained = draining.await.expect("the drain ends").unwrap();
     assert!(!drained.complete);
     assert_eq!(drained.laggards, ["hangs"]);
     assert!(registry.clients().registrations.is_empty());
-    go_on.send(()).unwrap();
+    resume.send(()).unwrap();
     caller.join().unwrap();
 }
 

@@ -19,7 +19,7 @@ fn tasks() -> usize {
 
 /// Starts a registry in another runtime. So all tasks in the runtime of the test belong to the
 /// client.
-async fn registry_elsewhere() -> (FakeRegistry, Runtime) {
+async fn registry_on_own_runtime() -> (FakeRegistry, Runtime) {
     let runtime = Runtime::new().unwrap();
     let registry = runtime.spawn(FakeRegistry::start());
     (registry.await.unwrap().unwrap(), runtime)
@@ -28,14 +28,14 @@ async fn registry_elsewhere() -> (FakeRegistry, Runtime) {
 #[tokio::test]
 async fn dropped_client_leaves_no_task_and_no_stream() {
     let dir = TempDir::new().unwrap();
-    let (registry, runtime) = registry_elsewhere().await;
+    let (registry, runtime) = registry_on_own_runtime().await;
     let mut catalog = FakeService::new("catalog").weight("v1", 10_000);
     let instances = Instance::start_group("v1", 3);
     for instance in &instances {
-        catalog.put(FakeInstance::new(&instance.id, "v1", instance.address()));
+        catalog.insert_instance(FakeInstance::new(&instance.id, "v1", instance.address()));
     }
     let unreachable = unused_address().to_string();
-    catalog.put(FakeInstance::new("unreachable", "v1", unreachable));
+    catalog.insert_instance(FakeInstance::new("unreachable", "v1", unreachable));
     registry.publish(catalog).unwrap();
     assert_eq!(tasks(), 0);
     for round in 0..3 {
@@ -66,7 +66,7 @@ async fn dropped_client_leaves_no_task_and_no_stream() {
         drop((absent, registration, client, picker, balancer));
         until("the end of all tasks", || tasks() == 0).await;
     }
-    let gone = registry.until("the end of streams", |told| told.callers.is_empty());
+    let gone = registry.until("the end of streams", |reported| reported.callers.is_empty());
     gone.await.unwrap();
     runtime.shutdown_background();
 }

@@ -18,7 +18,7 @@ fn catalog(weights: &[(&str, u32)], instances: &[&[Instance]]) -> FakeService {
     let mut service = FakeService::new("catalog");
     service.set_weights(weights);
     for instance in instances.iter().copied().flatten() {
-        service.put(fake(instance));
+        service.insert_instance(fake(instance));
     }
     service
 }
@@ -93,15 +93,19 @@ async fn calls_go_on_while_the_fake_registry_is_silent_or_stopped() {
         .unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
     let balancer = client.service("catalog").connect().await.unwrap();
-    registry.set_silent(true);
-    let while_silent = registry.change("catalog", |service| service.set_weights(&[("v1", 10_000)]));
-    let while_silent = while_silent.unwrap();
+    registry.set_unresponsive(true);
+    let while_unresponsive =
+        registry.change("catalog", |service| service.set_weights(&[("v1", 10_000)]));
+    let while_unresponsive = while_unresponsive.unwrap();
     for _ in 0..20 {
         call(&balancer).await;
     }
-    assert!(balancer.revision() < while_silent);
-    registry.set_silent(false);
-    until("the newest view", || balancer.revision() == while_silent).await;
+    assert!(balancer.revision() < while_unresponsive);
+    registry.set_unresponsive(false);
+    until("the newest view", || {
+        balancer.revision() == while_unresponsive
+    })
+    .await;
 
     registry.stop().await;
     for _ in 0..20 {
@@ -110,8 +114,9 @@ async fn calls_go_on_while_the_fake_registry_is_silent_or_stopped() {
     let gone = registry.until("no watch", |clients| clients.callers.is_empty());
     gone.await.unwrap();
     registry.restart().await.unwrap();
-    let back =
-        |clients: &trimtab_testing::Clients| clients.acknowledged("catalog") == Some(while_silent);
+    let back = |clients: &trimtab_testing::Clients| {
+        clients.acknowledged("catalog") == Some(while_unresponsive)
+    };
     registry
         .until("the ack after the restart", back)
         .await
@@ -121,7 +126,7 @@ async fn calls_go_on_while_the_fake_registry_is_silent_or_stopped() {
 #[tokio::test]
 async fn instances_register_renew_lose_their_lease_and_leave() {
     let registry = FakeRegistry::start().await.unwrap();
-    registry.renew_every(Duration::from_millis(20));
+    registry.set_keepalive_interval(Duration::from_millis(20));
     let client = Client::new(&registry.endpoint()).unwrap();
     let instance = client.register("catalog", "v1", "127.0.0.1:1").id("a");
     let instance = instance
@@ -135,9 +140,9 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
         found.is_some_and(|registration| registration.keepalives > 2)
     };
     let clients = registry.until("renewals", renewed).await.unwrap();
-    let said = &clients.registrations[0];
-    assert_eq!((&*said.instance.zone, said.ttl.as_secs()), ("z", 3));
-    assert_eq!(said.instance.status(), InstanceStatus::Ready);
+    let message = &clients.registrations[0];
+    assert_eq!((&*message.instance.zone, message.ttl.as_secs()), ("z", 3));
+    assert_eq!(message.instance.status(), InstanceStatus::Ready);
 
     registry.expire("catalog", "a");
     registry.until("new keepalives", renewed).await.unwrap();
@@ -160,14 +165,14 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
     assert!(registry.clients().registrations.is_empty());
     drop(balancer);
 
-    registry.refuse_registrations(Some("the group is being torn down"));
-    let refused = client
+    registry.reject_registrations(Some("the group is being torn down"));
+    let rejected = client
         .register("catalog", "v1", "127.0.0.1:1")
         .start()
         .await;
     assert!(
-        matches!(&refused, Err(Error::Refused(why)) if why.message.contains("torn down")),
-        "{refused:?}"
+        matches!(&rejected, Err(Error::Rejected(why)) if why.message.contains("torn down")),
+        "{rejected:?}"
     );
 }
 
@@ -196,7 +201,7 @@ async fn caller_follows_a_fake_registry_that_was_founded_anew() {
     registry.stop().await;
     let balancer = cold.service("catalog").connect().await.unwrap();
     assert_eq!(balancer.revision(), 5);
-    registry.found_anew();
+    registry.recreate_cluster();
     registry
         .publish(catalog(&[("v1", 10_000)], &[&v1]))
         .unwrap();

@@ -71,7 +71,7 @@ impl Catalog {
     }
 
     /// Calls until an instance gives this answer, and so is connected.
-    async fn until_answer(&self, expected: &str) {
+    async fn wait_for_response(&self, expected: &str) {
         eventually(
             "the answer",
             async || text(self.http.get(URL)).await,
@@ -91,7 +91,7 @@ fn serve_http1(app: Router) -> Server {
     })
 }
 
-fn says(text: &'static str) -> Router {
+fn responds_with(text: &'static str) -> Router {
     Router::new().fallback(text)
 }
 
@@ -106,9 +106,9 @@ async fn text(request: RequestBuilder) -> String {
 
 #[tokio::test]
 async fn requests_follow_the_weights_and_their_sticky_keys() {
-    let catalog = Catalog::start(&[("v1", says("v1")), ("v2", says("v2"))]).await;
-    catalog.until_answer("v1").await;
-    catalog.until_answer("v2").await;
+    let catalog = Catalog::start(&[("v1", responds_with("v1")), ("v2", responds_with("v2"))]).await;
+    catalog.wait_for_response("v1").await;
+    catalog.wait_for_response("v2").await;
 
     let mut old = 0;
     for _ in 0..20 {
@@ -135,7 +135,7 @@ async fn requests_follow_the_weights_and_their_sticky_keys() {
 
 #[tokio::test]
 async fn instance_that_panics_in_each_call_is_ejected() {
-    let healthy = ("v1", says("ok"));
+    let healthy = ("v1", responds_with("ok"));
     let catalog =
         Catalog::start(&[("v1", panics()), healthy.clone(), healthy.clone(), healthy]).await;
     // With this policy, only an ejection takes calls from an instance.
@@ -158,7 +158,7 @@ async fn refused_connection_is_tried_elsewhere_also_with_a_streamed_body() {
     let closing = Router::new().fallback(([("connection", "close")], "v1"));
     let echo = Router::new().fallback(async |body: String| body);
     let mut catalog = Catalog::start(&[("v1", closing), ("v2", echo)]).await;
-    catalog.until_answer("v1").await;
+    catalog.wait_for_response("v1").await;
 
     catalog.servers[0].kill();
     for _ in 0..10 {
@@ -201,7 +201,7 @@ async fn settings_of_the_client_and_of_a_request_reach_the_instance() {
     let describe = async |headers: HeaderMap, body: String| {
         let hours = Deadline::from_headers(&headers)
             .unwrap()
-            .left()
+            .remaining()
             .as_secs()
             .div_ceil(3_600);
         format!(
@@ -277,7 +277,8 @@ async fn time_limit_covers_the_headers_and_the_body() {
 
 #[tokio::test]
 async fn call_without_time_left_is_not_blamed_on_an_instance() {
-    let catalog = Catalog::start(&[("v1", says("ok").route("/hang", get(pending::<()>)))]).await;
+    let catalog =
+        Catalog::start(&[("v1", responds_with("ok").route("/hang", get(pending::<()>)))]).await;
     text(catalog.http.get(URL)).await;
 
     let late = catalog
@@ -295,7 +296,7 @@ async fn call_without_time_left_is_not_blamed_on_an_instance() {
 
 #[tokio::test]
 async fn what_cannot_take_effect_is_refused() {
-    let Catalog { client, http, .. } = &Catalog::start(&[("v1", says("ok"))]).await;
+    let Catalog { client, http, .. } = &Catalog::start(&[("v1", responds_with("ok"))]).await;
     for (request, expected) in [
         (http.get("https://catalog.trimtab/"), "write http://"),
         (http.get("http://catalog.trimtab:8080/"), "has a port"),

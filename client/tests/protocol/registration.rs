@@ -10,7 +10,7 @@ use trimtab_testing::{Clients, FakeRegistry, InstanceStatus};
 
 async fn start() -> (FakeRegistry, Client) {
     let registry = FakeRegistry::start().await.unwrap();
-    registry.renew_every(Duration::from_millis(20));
+    registry.set_keepalive_interval(Duration::from_millis(20));
     let client = Client::new(&registry.endpoint()).unwrap();
     (registry, client)
 }
@@ -37,10 +37,10 @@ async fn registration_has_the_settings_of_its_builder_and_follows_readiness() {
     let starting = instance(&client, "a").zone("z1").capacity(200);
     let starting = starting.metadata("build", "77").starting();
     let registration = starting.ttl(Duration::from_secs(3)).start().await.unwrap();
-    let told = registry.clients().registrations.remove(0);
-    let registered = &told.instance;
+    let reported = registry.clients().registrations.remove(0);
+    let registered = &reported.instance;
     assert_eq!((&*registered.group, &*registered.zone), ("v1", "z1"));
-    assert_eq!((registered.capacity, told.ttl.as_secs()), (200, 3));
+    assert_eq!((registered.capacity, reported.ttl.as_secs()), (200, 3));
     assert_eq!(registered.metadata["build"], "77");
     assert_eq!(registered.status(), InstanceStatus::Starting);
     registration.set_readiness(Readiness::Ready).await.unwrap();
@@ -63,8 +63,8 @@ async fn instance_that_lost_its_lease_registers_again_with_its_last_status() {
 async fn start_waits_for_the_registry_as_long_as_it_may() {
     let (mut registry, client) = start().await;
     registry.stop().await;
-    let hasty = instance(&client, "a").startup_timeout(Duration::from_millis(50));
-    let failed = hasty.start().await;
+    let short_timeout = instance(&client, "a").startup_timeout(Duration::from_millis(50));
+    let failed = short_timeout.start().await;
     assert!(
         matches!(failed, Err(Error::Unavailable { .. })),
         "{failed:?}"
@@ -77,13 +77,13 @@ async fn start_waits_for_the_registry_as_long_as_it_may() {
 #[tokio::test]
 async fn refused_registration_is_not_retried_and_an_id_is_free_after_deregistration() {
     let (registry, client) = start().await;
-    registry.refuse_registrations(Some("group v1 is being torn down"));
-    let refused = instance(&client, "a").start().await;
+    registry.reject_registrations(Some("group v1 is being torn down"));
+    let rejected = instance(&client, "a").start().await;
     assert!(
-        matches!(&refused, Err(Error::Refused(reason)) if reason.message.contains("torn down")),
-        "{refused:?}"
+        matches!(&rejected, Err(Error::Rejected(reason)) if reason.message.contains("torn down")),
+        "{rejected:?}"
     );
-    registry.refuse_registrations(None);
+    registry.reject_registrations(None);
     let first = instance(&client, "a").start().await.unwrap();
     let second = instance(&client, "a").start().await;
     assert!(matches!(second, Err(Error::Invalid(_))), "{second:?}");
@@ -119,15 +119,15 @@ async fn dropped_registration_sends_no_keepalives_and_keeps_its_lease() {
 #[tokio::test]
 async fn registry_that_is_away_is_tried_every_few_seconds_and_told_when_it_is_back() {
     let (mut registry, client) = start().await;
-    registry.renew_every(Duration::from_secs(5));
+    registry.set_keepalive_interval(Duration::from_secs(5));
     let registration = instance(&client, "a").start().await.unwrap();
     let first = registry.until("the first keepalive", |clients| {
         keepalives(clients, "a") > 0
     });
     first.await.unwrap();
-    registration.registry_back().await;
+    registration.registry_available().await;
     registry.stop().await;
-    let reason = registration.registry_away().await;
+    let reason = registration.registry_unavailable().await;
     assert!(reason.contains(&registry.endpoint()), "{reason}");
 
     let tries = Arc::new(AtomicUsize::new(0));
@@ -151,5 +151,5 @@ async fn registry_that_is_away_is_tried_every_few_seconds_and_told_when_it_is_ba
     counting.abort();
     let _ = counting.await;
     registry.restart().await.unwrap();
-    registration.registry_back().await;
+    registration.registry_available().await;
 }

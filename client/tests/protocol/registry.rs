@@ -14,19 +14,19 @@ use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1 as wire;
 use trimtab_tests::address::unused_address;
 use wire::discovery_server::{Discovery, DiscoveryServer};
-use wire::watch_request::Kind as Ask;
-use wire::watch_response::Kind as Answer;
+use wire::watch_request::Kind as RequestKind;
+use wire::watch_response::Kind as ResponseKind;
 
 use trimtab_tests::instance::Instance;
 use trimtab_tests::server::Server;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A replica. Several replicas can share a `State`.
 pub struct Registry {
     server: Server,
     /// Whether this replica has no quorum. Then it marks its responses as possibly stale.
-    pub cut_off: Arc<AtomicBool>,
+    pub partitioned: Arc<AtomicBool>,
     pub state: Arc<State>,
 }
 
@@ -38,10 +38,10 @@ pub struct State {
     /// The cluster id.
     pub cluster: AtomicU64,
     changed: watch::Sender<u64>,
-    pub asked: Mutex<Vec<Ask>>,
+    pub request_log: Mutex<Vec<RequestKind>>,
     pub streams: AtomicU32,
     /// The number of views to damage, starting with the next one.
-    pub damage: AtomicU32,
+    pub corrupt_next: AtomicU32,
 }
 
 impl Registry {
@@ -51,12 +51,12 @@ impl Registry {
 
     pub fn replica(address: &str, state: Arc<State>) -> Self {
         let shared = Arc::clone(&state);
-        let cut_off = Arc::new(AtomicBool::new(false));
-        let shared_cut_off = Arc::clone(&cut_off);
+        let partitioned = Arc::new(AtomicBool::new(false));
+        let shared_partitioned = Arc::clone(&partitioned);
         let server = Server::start(address, |incoming| {
             let service = Service {
                 state: shared,
-                cut_off: shared_cut_off,
+                partitioned: shared_partitioned,
             };
             tonic::transport::Server::builder()
                 .add_service(DiscoveryServer::new(service))
@@ -64,7 +64,7 @@ impl Registry {
         });
         Self {
             server,
-            cut_off,
+            partitioned,
             state,
         }
     }
@@ -100,33 +100,35 @@ impl State {
     }
 
     pub fn acks(&self, service: &str) -> Vec<u64> {
-        let asked = self.asked.lock().unwrap();
-        asked
+        let request_log = self.request_log.lock().unwrap();
+        request_log
             .iter()
-            .filter_map(|ask| match ask {
-                Ask::Ack(ack) if ack.service == service => Some(ack.revision),
+            .filter_map(|request_kind| match request_kind {
+                RequestKind::Ack(ack) if ack.service == service => Some(ack.revision),
                 _ => None,
             })
             .collect()
     }
 
     pub fn subscribes(&self) -> Vec<wire::Subscribe> {
-        let asked = self.asked.lock().unwrap();
-        asked
+        let request_log = self.request_log.lock().unwrap();
+        request_log
             .iter()
-            .filter_map(|ask| match ask {
-                Ask::Subscribe(subscribe) => Some(subscribe.clone()),
+            .filter_map(|request_kind| match request_kind {
+                RequestKind::Subscribe(subscribe) => Some(subscribe.clone()),
                 _ => None,
             })
             .collect()
     }
 
     pub fn loads(&self, group: &str) -> (u64, u64) {
-        let asked = self.asked.lock().unwrap();
-        let loads = asked.iter().filter_map(|ask| match ask {
-            Ask::LoadReports(reports) => Some(&reports.loads),
-            _ => None,
-        });
+        let request_log = self.request_log.lock().unwrap();
+        let loads = request_log
+            .iter()
+            .filter_map(|request_kind| match request_kind {
+                RequestKind::LoadReports(reports) => Some(&reports.loads),
+                _ => None,
+            });
         loads
             .flatten()
             .filter(|load| load.group == group)
@@ -135,26 +137,26 @@ impl State {
             })
     }
 
-    fn update(&self, service: &str) -> Answer {
+    fn update(&self, service: &str) -> ResponseKind {
         let views = self.views.lock().unwrap();
         let Some(view) = views.get(service) else {
-            return Answer::Absent(wire::Absent {
+            return ResponseKind::Absent(wire::Absent {
                 service: service.to_owned(),
                 revision: self.revision.load(Ordering::SeqCst),
             });
         };
         let mut bytes = view.encode_to_vec();
         let checksum = trimtab_proto::checksum(&bytes);
-        let damaged = self
-            .damage
+        let corrupted = self
+            .corrupt_next
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
             })
             .is_ok();
-        if damaged {
+        if corrupted {
             bytes[0] ^= 0xff;
         }
-        Answer::View(wire::ViewUpdate {
+        ResponseKind::View(wire::ViewUpdate {
             service: service.to_owned(),
             revision: view.revision,
             checksum,
@@ -197,7 +199,7 @@ pub fn view(
 }
 
 /// An instance as it appears in views.
-pub fn described(instance: &Instance, status: wire::InstanceStatus) -> wire::Instance {
+pub fn wire_instance(instance: &Instance, status: wire::InstanceStatus) -> wire::Instance {
     wire::Instance {
         id: instance.id.clone(),
         group: instance.group.clone(),
@@ -212,37 +214,37 @@ pub fn described(instance: &Instance, status: wire::InstanceStatus) -> wire::Ins
 pub fn ready<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<wire::Instance> {
     instances
         .into_iter()
-        .map(|instance| described(instance, wire::InstanceStatus::Ready))
+        .map(|instance| wire_instance(instance, wire::InstanceStatus::Ready))
         .collect()
 }
 
 struct Service {
     state: Arc<State>,
-    cut_off: Arc<AtomicBool>,
+    partitioned: Arc<AtomicBool>,
 }
 
 #[tonic::async_trait]
 impl Discovery for Service {
-    type WatchStream = Answers<wire::WatchResponse>;
+    type WatchStream = ResponseStream<wire::WatchResponse>;
 
     async fn watch(
         &self,
         request: Request<Streaming<wire::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let mut asks = request.into_inner();
+        let mut incoming = request.into_inner();
         let (sender, receiver) = mpsc::channel(64);
         let state = Arc::clone(&self.state);
         let mut changed = state.changed.subscribe();
-        let own_cut_off = Arc::clone(&self.cut_off);
+        let replica_partitioned = Arc::clone(&self.partitioned);
         tokio::spawn(async move {
             state.streams.fetch_add(1, Ordering::SeqCst);
-            let answer = |kind| {
+            let respond = |kind| {
                 let sender = sender.clone();
-                let cut_off = Arc::clone(&own_cut_off);
+                let partitioned = Arc::clone(&replica_partitioned);
                 async move {
                     let response = wire::WatchResponse {
                         kind: Some(kind),
-                        possibly_stale: cut_off.load(Ordering::SeqCst),
+                        possibly_stale: partitioned.load(Ordering::SeqCst),
                     };
                     sender.send(Ok(response)).await.is_ok()
                 }
@@ -250,28 +252,28 @@ impl Discovery for Service {
             let mut sent: HashMap<String, u64> = HashMap::new();
             loop {
                 tokio::select! {
-                    ask = asks.message() => {
-                        let Ok(Some(wire::WatchRequest { kind: Some(ask) })) = ask else { break };
-                        state.asked.lock().unwrap().push(ask.clone());
-                        let reply = match ask {
-                            Ask::Hello(_) => Some(Answer::Welcome(wire::Welcome {
+                    request_kind = incoming.message() => {
+                        let Ok(Some(wire::WatchRequest { kind: Some(request_kind) })) = request_kind else { break };
+                        state.request_log.lock().unwrap().push(request_kind.clone());
+                        let reply = match request_kind {
+                            RequestKind::Hello(_) => Some(ResponseKind::Welcome(wire::Welcome {
                                 replica_id: 1,
                                 report_interval: Some(prost_types::Duration { seconds: 0, nanos: 50_000_000 }),
                                 cluster_id: state.cluster.load(Ordering::SeqCst),
                                 ..wire::Welcome::default()
                             })),
-                            Ask::Subscribe(subscribe) => Some(match state.update(&subscribe.service) {
-                                Answer::View(view) => {
+                            RequestKind::Subscribe(subscribe) => Some(match state.update(&subscribe.service) {
+                                ResponseKind::View(view) => {
                                     sent.insert(subscribe.service.clone(), view.revision);
                                     let same = view.revision == subscribe.known_revision
                                         && view.checksum == subscribe.known_checksum;
                                     if same {
-                                        Answer::Unchanged(wire::Unchanged {
+                                        ResponseKind::Unchanged(wire::Unchanged {
                                             service: view.service,
                                             revision: view.revision,
                                         })
                                     } else {
-                                        Answer::View(view)
+                                        ResponseKind::View(view)
                                     }
                                 }
                                 absent => {
@@ -279,26 +281,26 @@ impl Discovery for Service {
                                     absent
                                 }
                             }),
-                            Ask::Unsubscribe(gone) => {
+                            RequestKind::Unsubscribe(gone) => {
                                 sent.remove(&gone.service);
                                 None
                             }
                             _ => None,
                         };
-                        if let Some(reply) = reply && !answer(reply).await {
+                        if let Some(reply) = reply && !respond(reply).await {
                             break;
                         }
                     }
                     _ = changed.changed() => {
                         for (service, revision) in &mut sent {
-                            let news = state.update(service);
-                            let newest = match &news {
-                                Answer::View(view) => view.revision,
+                            let updates = state.update(service);
+                            let newest = match &updates {
+                                ResponseKind::View(view) => view.revision,
                                 _ => 0,
                             };
                             if newest != *revision {
                                 *revision = newest;
-                                if !answer(news).await {
+                                if !respond(updates).await {
                                     break;
                                 }
                             }

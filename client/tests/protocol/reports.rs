@@ -19,7 +19,7 @@ use trimtab_testing::{FakeInstance, FakeRegistry, FakeService, InstanceStatus, R
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
-use trimtab_tests::instance::{Behaviour, Instance};
+use trimtab_tests::instance::{Behavior, Instance};
 use trimtab_tests::traffic::{Catalog, Traffic, get};
 
 use crate::watching::call;
@@ -130,7 +130,7 @@ async fn unimplemented_is_a_client_error_and_no_failure() {
     let releases = Releases::start().await;
     releases
         .v2
-        .set_behaviour(Behaviour::Fails(Code::Unimplemented));
+        .set_behavior(Behavior::Fails(Code::Unimplemented));
     let catalog = releases.catalog(|builder| builder).await;
     for item_id in 0..40 {
         let _ = get(&catalog, item_id).await;
@@ -143,7 +143,7 @@ async fn unimplemented_is_a_client_error_and_no_failure() {
 #[tokio::test]
 async fn failed_attempt_counts_and_its_retry_in_another_group_does_not() {
     let releases = Releases::start().await;
-    releases.v2.set_behaviour(Behaviour::Fails(Code::Internal));
+    releases.v2.set_behavior(Behavior::Fails(Code::Internal));
     let balancer = releases
         .client
         .service("catalog")
@@ -178,7 +178,7 @@ async fn failed_attempt_counts_and_its_retry_in_another_group_does_not() {
 #[tokio::test]
 async fn calls_without_a_timeout_fail_while_they_hang() {
     let releases = Releases::start().await;
-    releases.v2.set_behaviour(Behaviour::Hangs);
+    releases.v2.set_behavior(Behavior::Hangs);
     let catalog = releases.catalog(|builder| builder).await;
     for item_id in 0..10 {
         let catalog = catalog.clone();
@@ -192,7 +192,7 @@ async fn calls_without_a_timeout_fail_while_they_hang() {
 #[tokio::test]
 async fn hedges_do_not_hide_a_release_that_hangs() {
     let releases = Releases::start().await;
-    releases.v2.set_behaviour(Behaviour::Hangs);
+    releases.v2.set_behavior(Behavior::Hangs);
     let hedged = |builder: BalancerBuilder| {
         let builder = builder.hedge_after(Duration::from_millis(20));
         builder.idempotent(true)
@@ -210,7 +210,7 @@ async fn share_of_a_group_without_connections_is_unreachable() {
         let releases = Releases::start().await;
         let changed = releases
             .registry
-            .change("catalog", |catalog| catalog.put(instance));
+            .change("catalog", |catalog| catalog.insert_instance(instance));
         changed.unwrap();
         let traffic = Traffic::start(&releases.catalog(|builder| builder).await, 1);
         let load = reported(&releases.registry, "v2", |load| load.unreachable >= 5).await;
@@ -223,7 +223,7 @@ async fn share_of_a_group_without_connections_is_unreachable() {
                 .unreachable,
             0
         );
-        traffic.end_without_failure().await;
+        traffic.stop_and_assert_no_failures().await;
     };
     tokio::join!(run(refuses), run(is_not_ready));
 }

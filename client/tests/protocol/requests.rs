@@ -10,12 +10,12 @@ use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
 use trimtab_tests::eventually::until;
-use trimtab_tests::instance::{Behaviour, Instance, requests};
+use trimtab_tests::instance::{Behavior, Instance, requests};
 use trimtab_tests::traffic::{Catalog, get};
 use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::{Draining, Ready};
 
-use crate::registry::{Registry, described, ready, view};
+use crate::registry::{Registry, ready, view, wire_instance};
 
 /// Makes this many calls, one after another. Returns the number of responses from each group.
 async fn count(catalog: &Catalog, requests: u64) -> BTreeMap<String, u64> {
@@ -35,7 +35,7 @@ fn counted<const N: usize>(counts: [(&str, u64); N]) -> BTreeMap<String, u64> {
         .collect()
 }
 
-async fn follows(balancer: &Balancer, revision: u64) {
+async fn wait_for_revision(balancer: &Balancer, revision: u64) {
     until("the use of the view", || balancer.revision() >= revision).await;
 }
 
@@ -60,7 +60,7 @@ async fn first_calls_wait_for_the_group_with_weight_to_connect() {
 async fn interrupted_call_fails_unless_it_is_idempotent() {
     let registry = Registry::start();
     let mut v1 = Instance::start_group("v1", 2);
-    v1[0].set_behaviour(Behaviour::Hangs);
+    v1[0].set_behavior(Behavior::Hangs);
     let only = ready(v1.iter().take(1));
     registry
         .state
@@ -73,18 +73,18 @@ async fn interrupted_call_fails_unless_it_is_idempotent() {
         let catalog = catalog.clone();
         async move { get(&catalog, 1).await }
     });
-    let mut repeatable = Request::new(GetItemRequest { item_id: 2 });
-    repeatable.extensions_mut().insert(Idempotent);
-    let repeated = tokio::spawn({
+    let mut idempotent = Request::new(GetItemRequest { item_id: 2 });
+    idempotent.extensions_mut().insert(Idempotent);
+    let retried = tokio::spawn({
         let mut catalog = catalog.clone();
-        async move { catalog.get_item(repeatable).await }
+        async move { catalog.get_item(idempotent).await }
     });
     until("two calls in flight", || v1[0].in_flight() == 2).await;
     let both = ready(&v1);
     registry
         .state
         .publish(view(11, &[("v1", 10_000)], &[("v1", Active)], both));
-    follows(&balancer, 11).await;
+    wait_for_revision(&balancer, 11).await;
     v1[0].kill();
 
     let status = broken.await.unwrap().unwrap_err();
@@ -93,15 +93,15 @@ async fn interrupted_call_fails_unless_it_is_idempotent() {
         status.message().contains("broke during the call"),
         "{status}"
     );
-    let answer = repeated.await.unwrap().unwrap().into_inner();
-    assert_eq!(answer.instance_id, "v1-1");
+    let response = retried.await.unwrap().unwrap().into_inner();
+    assert_eq!(response.instance_id, "v1-1");
 }
 
 #[tokio::test]
 async fn only_idempotent_calls_are_retried_after_unavailable() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 2);
-    v1[0].set_behaviour(Behaviour::Fails(Code::Unavailable));
+    v1[0].set_behavior(Behavior::Fails(Code::Unavailable));
     registry
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
@@ -187,7 +187,7 @@ async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
     count(&catalog, 20).await;
 
     for instance in &v1 {
-        instance.set_behaviour(Behaviour::Hangs);
+        instance.set_behavior(Behavior::Hangs);
     }
     let mut slow = Vec::new();
     let busy = |instance: &Instance| instance.in_flight() > 0;
@@ -198,25 +198,28 @@ async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
         assert!(slow.len() < 10_000, "an instance has no calls in flight");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let drained = vec![described(&v1[0], Draining), described(&v1[1], Ready)];
+    let drained = vec![
+        wire_instance(&v1[0], Draining),
+        wire_instance(&v1[1], Ready),
+    ];
     registry
         .state
         .publish(view(11, &[("v1", 10_000)], &[("v1", Active)], drained));
-    follows(&balancer, 11).await;
-    let begun = v1[0].requests();
-    v1[1].set_behaviour(Behaviour::Responds);
+    wait_for_revision(&balancer, 11).await;
+    let started = v1[0].requests();
+    v1[1].set_behavior(Behavior::Responds);
     count(&catalog, 50).await;
     // The instance leaves the view while it still has calls in flight.
     let gone = ready(v1.iter().skip(1));
     registry
         .state
         .publish(view(12, &[("v1", 10_000)], &[("v1", Active)], gone));
-    follows(&balancer, 12).await;
-    v1[0].set_behaviour(Behaviour::Responds);
+    wait_for_revision(&balancer, 12).await;
+    v1[0].set_behavior(Behavior::Responds);
     for call in slow {
         call.await.unwrap().unwrap();
     }
-    assert_eq!(v1[0].requests(), begun);
+    assert_eq!(v1[0].requests(), started);
 }
 
 #[tokio::test]
@@ -226,8 +229,8 @@ async fn call_to_service_without_instances_fails_or_waits_for_ready() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], Vec::new()));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let hasty = client.service("catalog").connect_picker().await.unwrap();
-    let error = hasty.pick().await.unwrap_err();
+    let short_timeout = client.service("catalog").connect_picker().await.unwrap();
+    let error = short_timeout.pick().await.unwrap_err();
     assert!(
         matches!(&error, Error::NoInstance { known: 0, .. }),
         "{error}"
@@ -300,7 +303,7 @@ async fn loads_are_reported_by_group() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 1);
     let v2 = Instance::start_group("v2", 1);
-    v2[0].set_behaviour(Behaviour::Fails(Code::Internal));
+    v2[0].set_behavior(Behavior::Fails(Code::Internal));
     let all = ready(v1.iter().chain(&v2));
     let groups = [("v1", Active), ("v2", Active)];
     registry
@@ -343,11 +346,11 @@ async fn picker_avoids_an_endpoint_reported_as_unreachable() {
     v1[0].kill();
     found.unreachable();
     // A background task processes the report, so the next picks may still return the endpoint.
-    let mut in_a_row = 0;
-    while in_a_row < 20 {
+    let mut consecutive = 0;
+    while consecutive < 20 {
         let picked = picker.pick().await.unwrap();
-        in_a_row = if picked.instance_id() == "v1-1" {
-            in_a_row + 1
+        consecutive = if picked.instance_id() == "v1-1" {
+            consecutive + 1
         } else {
             0
         };

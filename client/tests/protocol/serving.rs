@@ -33,8 +33,8 @@ pub struct Running {
 
 impl Running {
     pub async fn start(instance: InstanceBuilder, app: Router) -> Self {
-        let (signal, signalled) = oneshot::channel();
-        let instance = instance.shutdown_on(async { signalled.await.unwrap_or(()) });
+        let (signal, signaled) = oneshot::channel();
+        let instance = instance.shutdown_on(async { signaled.await.unwrap_or(()) });
         let instance = instance.bind(unused_address()).await.unwrap();
         let app = app.into_make_service_with_connect_info::<trimtab_client::incoming::Caller>();
         Self {
@@ -183,7 +183,7 @@ async fn instance_stops_although_the_registry_and_a_call_hang() {
     let call = running.request().await;
     barrier.wait().await;
 
-    registry.set_silent(true);
+    registry.set_unresponsive(true);
     running.stop().await;
     assert_eq!(response(call).await, "");
 }
@@ -191,14 +191,16 @@ async fn instance_stops_although_the_registry_and_a_call_hang() {
 #[tokio::test]
 async fn only_the_refusal_of_the_first_registration_stops_the_instance() {
     let (registry, client) = start().await;
-    registry.renew_every(Duration::from_millis(20));
+    registry.set_keepalive_interval(Duration::from_millis(20));
     let running = Running::start(prices(&client), hello()).await;
     until_status(&registry, InstanceStatus::Ready).await;
 
-    registry.refuse_registrations(Some("not today"));
+    registry.reject_registrations(Some("not today"));
     registry.expire("prices", "a");
     registry
-        .until("two refusals", |clients| clients.refused_registrations >= 2)
+        .until("two refusals", |clients| {
+            clients.rejected_registrations >= 2
+        })
         .await
         .unwrap();
     running.assert_serves().await;
@@ -210,14 +212,14 @@ async fn only_the_refusal_of_the_first_registration_stops_the_instance() {
     );
     assert!(!ended(newcomer.registered).await);
 
-    registry.refuse_registrations(None);
+    registry.reject_registrations(None);
     until_status(&registry, InstanceStatus::Ready).await;
 }
 
 #[tokio::test]
 async fn readiness_survives_registry_outages_and_lost_leases() {
     let (mut registry, client) = start().await;
-    registry.renew_every(Duration::from_millis(20));
+    registry.set_keepalive_interval(Duration::from_millis(20));
     let readiness = ReadinessHandle::not_ready("warming up");
     let mut running = Running::start(prices(&client).readiness(&readiness), hello()).await;
     assert!(ended(&mut running.registered).await);
@@ -318,7 +320,7 @@ async fn existing_axum_handlers_can_extract_the_peer_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_handshakes_are_evicted_to_make_room() {
     let certificates = Certificates::default();
-    let client = Client::builder().tls_dir(certificates.of("service/prices"));
+    let client = Client::builder().tls_dir(certificates.dir_for("service/prices"));
     let instance = client.build().unwrap().instance("prices");
     let running = Running::start(instance.register(false).tls(true), hello()).await;
 

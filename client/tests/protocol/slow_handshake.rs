@@ -11,15 +11,15 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{eventually, until};
 use trimtab_tests::instance::Instance;
-use trimtab_tests::proxy::{Proxy, Slowness};
+use trimtab_tests::proxy::{Proxy, Throttle};
 use trimtab_tests::traffic::get;
 
 fn slow(target: &str, milliseconds: u64) -> Proxy {
-    let slowness = Slowness {
+    let throttle = Throttle {
         handshake: Duration::from_millis(milliseconds),
-        ..Slowness::default()
+        ..Throttle::default()
     };
-    Proxy::start_slow(&[target], slowness)
+    Proxy::start_throttled(&[target], throttle)
 }
 
 #[tokio::test]
@@ -33,8 +33,8 @@ async fn instance_with_a_slow_handshake_gets_calls() {
     registry.publish(catalog).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
     let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
-    let answer = eventually("a call", async || get(&catalog, 1).await, Result::is_ok).await;
-    assert_eq!(answer.unwrap().group, "v1");
+    let response = eventually("a call", async || get(&catalog, 1).await, Result::is_ok).await;
+    assert_eq!(response.unwrap().group, "v1");
 }
 
 #[tokio::test]
@@ -57,7 +57,7 @@ async fn call_waits_for_the_connection_to_an_instance_that_became_ready() {
     let instance = Instance::start("v1", "a");
     proxy.set_targets(&[&instance.address()]);
     let before = balancer.revision();
-    let changed = registry.change("catalog", |catalog| catalog.put(ready));
+    let changed = registry.change("catalog", |catalog| catalog.insert_instance(ready));
     changed.unwrap();
     until("the next view", || balancer.revision() > before).await;
     get(&CatalogClient::new(balancer), 1).await.unwrap();
@@ -81,7 +81,7 @@ async fn call_waits_for_a_retry_if_the_instance_became_ready_during_the_first_at
     let instance = Instance::start("v1", "a");
     proxy.set_targets(&[&instance.address()]);
     let before = balancer.revision();
-    let changed = registry.change("catalog", |catalog| catalog.put(ready));
+    let changed = registry.change("catalog", |catalog| catalog.insert_instance(ready));
     changed.unwrap();
     until("the next view", || balancer.revision() > before).await;
     drop(first_attempt);

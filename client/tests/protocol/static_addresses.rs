@@ -42,7 +42,7 @@ async fn only_the_pinned_service_bypasses_the_registry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_with_a_certificate_only_uses_plaintext_if_told_to() {
     let certificates = Certificates::default();
-    let builder = |role| Client::builder().tls_dir(certificates.of(role));
+    let builder = |role| Client::builder().tls_dir(certificates.dir_for(role));
 
     for (role, serves_tls, prefix, succeeds) in [
         ("service/prices", true, "", true),

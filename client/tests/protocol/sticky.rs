@@ -18,18 +18,18 @@ fn catalog(weights: &[(&str, u32)], instances: &[&Instance]) -> FakeService {
     service.set_weights(weights);
     for instance in instances {
         let address = instance.address();
-        service.put(FakeInstance::new(&instance.id, &instance.group, address));
+        service.insert_instance(FakeInstance::new(&instance.id, &instance.group, address));
     }
     service
 }
 
 /// The hash bucket in the metadata of the newest call to an instance.
-fn bucket_of_request(instance: &Instance) -> Option<Bucket> {
+fn request_bucket(instance: &Instance) -> Option<Bucket> {
     Bucket::from_headers(instance.metadata().as_ref())
 }
 
 /// Makes a call with `with` in its extensions. Returns the group that responded.
-async fn ask<T: Clone + Send + Sync + 'static>(balancer: &Balancer, with: &T) -> String {
+async fn send<T: Clone + Send + Sync + 'static>(balancer: &Balancer, with: &T) -> String {
     let mut request = Request::new(GetItemRequest { item_id: 1 });
     request.extensions_mut().insert(with.clone());
     let mut catalog = CatalogClient::new(balancer.clone());
@@ -50,7 +50,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     let mut groups = BTreeMap::new();
     for round in 0..3 {
         for (number, key) in keys.iter().enumerate() {
-            let group = ask(&balancer, key).await;
+            let group = send(&balancer, key).await;
             let known = groups.entry(number).or_insert_with(|| group.clone());
             assert_eq!(*known, group, "round {round}");
         }
@@ -59,13 +59,13 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     assert_eq!(both.len(), 2);
 
     // The called instance can use the received bucket in its own calls.
-    ask(&balancer, &keys[7]).await;
-    let asked = [&v1, &v2]
+    send(&balancer, &keys[7]).await;
+    let requested = [&v1, &v2]
         .into_iter()
         .find(|instance| instance.group == groups[&7])
         .unwrap();
-    let bucket = bucket_of_request(asked).unwrap();
-    assert_eq!(ask(&balancer, &bucket).await, groups[&7]);
+    let bucket = request_bucket(requested).unwrap();
+    assert_eq!(send(&balancer, &bucket).await, groups[&7]);
     let picker = client.service("catalog").connect_picker().await.unwrap();
     let picked = picker.pick_for_key(&keys[7]).await.unwrap();
     assert_eq!(
@@ -81,7 +81,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     picked.success();
 
     // A call without a key sends no bucket. Several calls in a row may go to one group.
-    let last_buckets = || [&v1, &v2].map(bucket_of_request);
+    let last_buckets = || [&v1, &v2].map(request_bucket);
     for _ in 0..100 {
         crate::watching::call(&balancer).await;
         if last_buckets() == [None, None] {
@@ -97,7 +97,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
         .unwrap();
     until("the new weights", || balancer.revision() >= revision).await;
     for (number, key) in keys.iter().enumerate().filter(|(n, _)| groups[n] == "v2") {
-        assert_eq!(ask(&balancer, key).await, "v2", "{number}");
+        assert_eq!(send(&balancer, key).await, "v2", "{number}");
     }
 }
 

@@ -82,7 +82,7 @@ impl SecureInstance {
 }
 
 pub fn client(cluster: &Cluster, role: &str) -> Client {
-    let client = Client::builder().tls_dir(cluster.certificates().of(role));
+    let client = Client::builder().tls_dir(cluster.certificates().dir_for(role));
     client.endpoints(&cluster.endpoints()).build().unwrap()
 }
 
@@ -99,8 +99,8 @@ async fn only_the_identity_that_registered_gets_calls() {
         .start()
         .await;
     let requests = CatalogClient::new(cart.service("catalog").connect().await.unwrap());
-    let answer = get(&requests, 1).await.unwrap();
-    assert_eq!(answer.title, "spiffe://trimtab/service/cart");
+    let response = get(&requests, 1).await.unwrap();
+    assert_eq!(response.title, "spiffe://trimtab/service/cart");
 
     instance.server.kill();
     let stolen = SecureInstance::start(&thief, &address);
@@ -119,17 +119,17 @@ async fn operator_cannot_register_an_instance_that_serves_tls() {
     let cluster = Cluster::start_secure(1).await;
     let operator = client(&cluster, "operator/ann");
     let instance = operator.register("catalog", "v1", "127.0.0.1:1");
-    let refused = instance.clone().tls(true).start().await.unwrap_err();
-    assert!(matches!(refused, Error::PermissionDenied(_)), "{refused}");
+    let rejected = instance.clone().tls(true).start().await.unwrap_err();
+    assert!(matches!(rejected, Error::PermissionDenied(_)), "{rejected}");
     let next = "trimtab cert issue service/catalog";
-    assert!(refused.to_string().contains(next), "{refused}");
+    assert!(rejected.to_string().contains(next), "{rejected}");
     instance.start().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn caller_without_certificate_is_told_what_to_set() {
     let certificates = Certificates::default();
-    let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
+    let owner = Client::builder().tls_dir(certificates.dir_for("service/catalog"));
     let instance = SecureInstance::start(
         &owner.endpoints("127.0.0.1:1").build().unwrap(),
         &unused_address().to_string(),
@@ -155,7 +155,7 @@ async fn caller_without_certificate_is_told_what_to_set() {
 async fn unregistered_instance_with_a_certificate_does_not_serve_plaintext_by_default() {
     let certificates = Certificates::default();
     let client = Client::builder()
-        .tls_dir(certificates.of("service/catalog"))
+        .tls_dir(certificates.dir_for("service/catalog"))
         .build()
         .unwrap();
     let error = client
@@ -198,7 +198,10 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
     let both = [before, &after];
     let day = Duration::from_secs(86_400);
     // Both clients trust both CAs, so only the instance can refuse a connection.
-    let (old, new) = (before.of("operator/old"), after.of("operator/new"));
+    let (old, new) = (
+        before.dir_for("operator/old"),
+        after.dir_for("operator/new"),
+    );
     Certificates::trust(&old, &both);
     Certificates::trust(&new, &both);
     assert!(accepts(&first.0, &old).await && !accepts(&first.0, &new).await);
@@ -206,7 +209,7 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
     let mut running = Vec::new();
     for step in 1..=3 {
         for role in roles {
-            let directory = before.of(role);
+            let directory = before.dir_for(role);
             match step {
                 1 => Certificates::trust(&directory, &both),
                 2 => {
@@ -221,7 +224,7 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
             async || match step {
                 1 => accepts(&first.0, &new).await,
                 // This client trusts only the new CA.
-                2 => accepts(&first.0, &after.of("reader")).await,
+                2 => accepts(&first.0, &after.dir_for("reader")).await,
                 _ => !accepts(&first.0, &old).await,
             },
             |is_done| *is_done,
@@ -231,7 +234,7 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
         until("the new instance gets calls", || next.0.requests() > 10).await;
         running.push(next);
     }
-    traffic.end_without_failure().await;
+    traffic.stop_and_assert_no_failures().await;
 }
 
 /// The certificate of the instance is from a CA of the service. A proxy in front of the instance
@@ -268,7 +271,7 @@ async fn service_with_its_own_ca_proves_its_host_name() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], listed));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let ca = own.of("service/catalog").join("ca.crt");
+    let ca = own.dir_for("service/catalog").join("ca.crt");
     let service = |name| client.service("catalog").tls_ca(&ca, name);
     let requests = CatalogClient::new(service("localhost").connect().await.unwrap());
     get(&requests, 1).await.unwrap();
@@ -277,8 +280,8 @@ async fn service_with_its_own_ca_proves_its_host_name() {
     let failed = get(&requests, 1).await.unwrap_err();
     assert!(failed.message().contains("catalog.corp"), "{failed}");
     let missing = client.service("catalog").tls_ca("/none.pem", "localhost");
-    let refused = missing.connect().await.unwrap_err();
-    assert!(refused.to_string().contains("/none.pem"), "{refused}");
+    let rejected = missing.connect().await.unwrap_err();
+    assert!(rejected.to_string().contains("/none.pem"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -309,7 +312,7 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
         .tls(true);
     let registration = registration.ttl(Duration::from_secs(3)).start();
     let _registration = registration.await.unwrap();
-    let cart = cluster.certificates().of("service/cart");
+    let cart = cluster.certificates().dir_for("service/cart");
     let credentials = Credentials::load(&cart, GRACE_MAX).unwrap();
     let stream = TcpStream::connect(instance.server.address()).await.unwrap();
     let connected = connect(stream, "127.0.0.1", &credentials, Expected::HostName);
@@ -334,20 +337,20 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_accepts_only_the_callers_that_it_allows() {
     let certificates = Certificates::default();
-    let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
+    let owner = Client::builder().tls_dir(certificates.dir_for("service/catalog"));
     let owner = owner.endpoints("127.0.0.1:1").build().unwrap();
     let only_cart = owner
         .instance("catalog")
         .allow(|caller| caller == "spiffe://trimtab/service/cart");
     let instance = SecureInstance::start_with(only_cart, &unused_address().to_string());
-    assert!(accepts(&instance, &certificates.of("service/cart")).await);
-    assert!(!accepts(&instance, &certificates.of("reader")).await);
+    assert!(accepts(&instance, &certificates.dir_for("service/cart")).await);
+    assert!(!accepts(&instance, &certificates.dir_for("reader")).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_end_when_there_are_many() {
     let certificates = Certificates::default();
-    let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
+    let owner = Client::builder().tls_dir(certificates.dir_for("service/catalog"));
     let instance = SecureInstance::start(
         &owner.endpoints("127.0.0.1:1").build().unwrap(),
         &unused_address().to_string(),

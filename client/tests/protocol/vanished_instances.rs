@@ -11,7 +11,7 @@ use trimtab_tests::instance::{Instance, requests};
 use wire::GroupState::{Active, Standby};
 use wire::InstanceStatus::Draining;
 
-use crate::registry::{Registry, described, ready, view};
+use crate::registry::{Registry, ready, view, wire_instance};
 use crate::watching::{call, plain};
 
 #[tokio::test]
@@ -71,24 +71,24 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
 
 /// Makes calls until every instance has received one. Then all are connected.
 async fn all_called(balancer: &Balancer, instances: &[Instance]) {
-    let begun = Time::now();
+    let started = Time::now();
     while !instances.iter().all(|instance| instance.requests() > 0) {
         call(balancer).await;
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "an instance got no calls");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "an instance got no calls");
     }
 }
 
 /// Makes calls until one fails because there is no instance.
 async fn eventually_none(balancer: &Balancer) {
-    let begun = Time::now();
+    let started = Time::now();
     loop {
         let mut catalog = CatalogClient::new(balancer.clone());
-        let answer = catalog.get_item(GetItemRequest { item_id: 1 }).await;
-        if answer.is_err_and(|status| status.message().contains("no instance of catalog")) {
+        let response = catalog.get_item(GetItemRequest { item_id: 1 }).await;
+        if response.is_err_and(|status| status.message().contains("no instance of catalog")) {
             return;
         }
         assert!(
-            begun.elapsed() < WAIT_TIMEOUT,
+            started.elapsed() < WAIT_TIMEOUT,
             "an instance still gets calls"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -133,7 +133,7 @@ async fn drained_and_torn_down_instances_get_no_calls() {
     // All instances of v2 drain. Then a view drops them.
     let draining = v2
         .iter()
-        .map(|instance| described(instance, Draining))
+        .map(|instance| wire_instance(instance, Draining))
         .collect();
     registry
         .state

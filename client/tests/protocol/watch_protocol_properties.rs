@@ -155,7 +155,7 @@ fn update() -> impl Strategy<Value = wire::ViewUpdate> {
     prop_oneof![5 => whole, 1 => nonsense]
 }
 
-fn answer() -> impl Strategy<Value = wire::WatchResponse> {
+fn response() -> impl Strategy<Value = wire::WatchResponse> {
     let service = || prop_oneof![4 => Just(SERVICE.to_owned()), 1 => name()];
     let kind = prop_oneof![
         6 => update().prop_map(Kind::View),
@@ -168,7 +168,7 @@ fn answer() -> impl Strategy<Value = wire::WatchResponse> {
         }),
         1 => duration().prop_map(|reconnect_within| Kind::GoingAway(wire::GoingAway { reconnect_within })),
     ];
-    let said =
+    let message =
         (prop::option::weighted(0.95, kind), any::<bool>()).prop_map(|(kind, possibly_stale)| {
             wire::WatchResponse {
                 kind,
@@ -179,12 +179,12 @@ fn answer() -> impl Strategy<Value = wire::WatchResponse> {
     let garbled = bytes.prop_filter_map("no message", |bytes| {
         wire::WatchResponse::decode(&*bytes).ok()
     });
-    prop_oneof![20 => said, 1 => garbled]
+    prop_oneof![20 => message, 1 => garbled]
 }
 
 /// A simulated caller. It processes each response as the client does: it connects, makes calls and
 /// reports its load.
-struct Victim {
+struct Harness {
     caller: Caller,
     rng: SmallRng,
     now: Duration,
@@ -194,7 +194,7 @@ struct Victim {
     addresses: Vec<String>,
 }
 
-impl Victim {
+impl Harness {
     fn new(seed: u64) -> Self {
         let mut caller = Caller::new("victim", "a", &[SERVICE], 3).unwrap();
         caller.open(Duration::ZERO);
@@ -209,27 +209,27 @@ impl Victim {
         }
     }
 
-    fn hear(&mut self, answer: wire::WatchResponse, step: Duration) {
+    fn receive(&mut self, response: wire::WatchResponse, step: Duration) {
         self.now += step;
         self.open_for += step;
-        if matches!(answer.kind, Some(Kind::Welcome(_))) {
+        if matches!(response.kind, Some(Kind::Welcome(_))) {
             // After a welcome, the caller may switch to another registry. The revisions of that
             // registry may be lower.
             self.may_move = true;
         }
-        let heard = self
+        let received = self
             .caller
-            .on_response(self.open_for, answer, &mut self.rng);
-        if let Err(wait) = heard {
+            .on_response(self.open_for, response, &mut self.rng);
+        if let Err(wait) = received {
             assert!(wait <= Duration::from_secs(10), "waits {wait:?}");
             self.caller.open(self.now);
             self.open_for = Duration::ZERO;
         }
-        let wishes = self.caller.apply_view(SERVICE, self.now, &mut self.rng);
-        self.fulfil(wishes);
+        let commands = self.caller.apply_view(SERVICE, self.now, &mut self.rng);
+        self.execute(commands);
         let rng = &mut self.rng;
-        let (wishes, _) = self.caller.tick(SERVICE, self.now, true, rng);
-        self.fulfil(wishes);
+        let (commands, _) = self.caller.tick(SERVICE, self.now, true, rng);
+        self.execute(commands);
         let used = self.caller.used(SERVICE);
         let moved = used < self.revision && std::mem::take(&mut self.may_move);
         assert!(moved || used >= self.revision, "decreased to {used}");
@@ -239,8 +239,8 @@ impl Victim {
         self.caller.report_load(self.now);
     }
 
-    fn fulfil(&mut self, wishes: Vec<ConnectionCommand>) {
-        for wish in wishes {
+    fn execute(&mut self, commands: Vec<ConnectionCommand>) {
+        for wish in commands {
             match wish {
                 ConnectionCommand::Open(address) => self.addresses.push(address.to_string()),
                 ConnectionCommand::Close(address) => {
@@ -288,17 +288,17 @@ proptest! {
     #[test]
     fn arbitrary_messages_neither_crash_a_caller_nor_lower_its_revision(
         seed in any::<u64>(),
-        answers in prop::collection::vec((answer(), 0..90_000_u64), 1..40),
+        answers in prop::collection::vec((response(), 0..90_000_u64), 1..40),
         sends in any::<bool>(),
     ) {
-        let mut victim = Victim::new(seed);
-        for (answer, milliseconds) in answers {
-            victim.hear(answer, Duration::from_millis(milliseconds));
+        let mut harness = Harness::new(seed);
+        for (response, milliseconds) in answers {
+            harness.receive(response, Duration::from_millis(milliseconds));
             if sends {
-                victim.requests();
+                harness.requests();
             }
         }
-        prop_assert!(victim.requests() <= WAITING_MAX);
+        prop_assert!(harness.requests() <= WAITING_MAX);
     }
 }
 
@@ -315,22 +315,22 @@ fn replica_that_reads_nothing_lets_no_queue_grow() {
         ..wire::ViewUpdate::default()
     });
     for provocation in [unchanged, damaged] {
-        let mut victim = Victim::new(1);
+        let mut harness = Harness::new(1);
         for _ in 0..50_000 {
-            let answer = wire::WatchResponse {
+            let response = wire::WatchResponse {
                 kind: Some(provocation.clone()),
                 possibly_stale: false,
             };
-            victim.hear(answer, Duration::ZERO);
+            harness.receive(response, Duration::ZERO);
         }
-        assert!(victim.requests() <= WAITING_MAX);
+        assert!(harness.requests() <= WAITING_MAX);
     }
 }
 
 /// A view with the known revision and another checksum replaces the known view, each time.
 #[test]
 fn a_view_that_differs_from_the_one_held_replaces_it() {
-    let mut victim = Victim::new(1);
+    let mut harness = Harness::new(1);
     for address in 1..5 {
         let view = wire::View {
             service: SERVICE.to_owned(),
@@ -352,12 +352,12 @@ fn a_view_that_differs_from_the_one_held_replaces_it() {
             checksum: trimtab_proto::checksum(&bytes),
             view: bytes.into(),
         };
-        let answer = wire::WatchResponse {
+        let response = wire::WatchResponse {
             kind: Some(Kind::View(update)),
             possibly_stale: false,
         };
-        victim.hear(answer, Duration::ZERO);
-        assert_eq!(victim.caller.received(SERVICE), (7, Some(digest)));
-        assert_eq!(victim.addresses, [format!("127.0.0.1:{address}")]);
+        harness.receive(response, Duration::ZERO);
+        assert_eq!(harness.caller.received(SERVICE), (7, Some(digest)));
+        assert_eq!(harness.addresses, [format!("127.0.0.1:{address}")]);
     }
 }

@@ -11,7 +11,7 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::until;
 use trimtab_tests::instance::Instance;
 use wire::GroupState::Active;
-use wire::watch_request::Kind as Ask;
+use wire::watch_request::Kind as RequestKind;
 
 use crate::registry::{Registry, ready, view};
 
@@ -49,9 +49,9 @@ async fn each_view_is_acknowledged_once_it_is_used() {
     .await;
     assert_eq!(balancer.revision(), 11);
 
-    let asked = registry.state.asked.lock().unwrap();
-    let Some(Ask::Hello(hello)) = asked.first() else {
-        panic!("{asked:?}");
+    let request_log = registry.state.request_log.lock().unwrap();
+    let Some(RequestKind::Hello(hello)) = request_log.first() else {
+        panic!("{request_log:?}");
     };
     assert_eq!(
         (&*hello.caller_id, &*hello.name, &*hello.zone),
@@ -97,17 +97,17 @@ async fn damaged_view_is_requested_again_on_a_new_stream() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
-    registry.state.damage.store(1, Ordering::SeqCst);
+    registry.state.corrupt_next.store(1, Ordering::SeqCst);
     let client = Client::new(&registry.endpoint()).unwrap();
     let balancer = client.service("catalog").connect().await.unwrap();
     assert_eq!(balancer.revision(), 10);
     assert_eq!(registry.state.subscribes().len(), 2);
     // The client does not unsubscribe first. Otherwise the registry would not wait for this caller.
-    let asked = registry.state.asked.lock().unwrap().clone();
-    let dropped = |ask: &Ask| matches!(ask, Ask::Unsubscribe(_));
-    assert!(!asked.iter().any(dropped), "{asked:?}");
+    let request_log = registry.state.request_log.lock().unwrap().clone();
+    let dropped = |send: &RequestKind| matches!(send, RequestKind::Unsubscribe(_));
+    assert!(!request_log.iter().any(dropped), "{request_log:?}");
 
-    registry.state.damage.store(5, Ordering::SeqCst);
+    registry.state.corrupt_next.store(5, Ordering::SeqCst);
     registry.state.publish(plain(11, &v1));
     until("an undamaged view", || balancer.revision() == 11).await;
 }
@@ -119,7 +119,7 @@ async fn watch_leaves_a_replica_without_quorum() {
     let v1 = Instance::start_group("v1", 1);
     behind.state.publish(plain(10, &v1));
     ahead.state.publish(plain(11, &v1));
-    behind.cut_off.store(true, Ordering::SeqCst);
+    behind.partitioned.store(true, Ordering::SeqCst);
     let endpoints = format!("{},{}", behind.endpoint(), ahead.endpoint());
     for _ in 0..4 {
         let client = Client::new(&endpoints).unwrap();
@@ -127,7 +127,7 @@ async fn watch_leaves_a_replica_without_quorum() {
         assert_eq!(balancer.revision(), 11);
     }
     // If no replica has a quorum, the client uses a view that may be stale.
-    ahead.cut_off.store(true, Ordering::SeqCst);
+    ahead.partitioned.store(true, Ordering::SeqCst);
     let client = Client::new(&endpoints).unwrap();
     assert!(
         client
@@ -231,7 +231,7 @@ async fn unreachable_registry_is_named_when_the_start_times_out() {
     registry.kill();
     let client = Client::new(&registry.endpoint()).unwrap();
     let error = client.service("catalog").connect().await.unwrap_err();
-    assert!(matches!(error, Error::Deadline { .. }), "{error}");
+    assert!(matches!(error, Error::DeadlineExceeded { .. }), "{error}");
     assert!(error.to_string().contains(&registry.endpoint()), "{error}");
     let later = client.service("catalog").wait_for_ready(true);
     let later = later.connect_lazy().unwrap();

@@ -10,7 +10,7 @@ use kube::{Api, Client};
 use serde_json::json;
 
 /// The apiserver deletes an Event an hour after its last change.
-pub(crate) const REPEAT_AFTER: Duration = Duration::from_secs(30 * 60);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Event {

@@ -13,39 +13,39 @@ use kube::{Api, Client, ResourceExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::apiserver::writes::{Wanted, Write};
-use crate::apiserver::{WATCH_SECONDS, describe, zones};
+use crate::apiserver::writes::{DesiredWrites, Write};
+use crate::apiserver::{WATCH_TIMEOUT_SECONDS, describe, zones};
 use crate::inventory::{Inventory, Sets, Update};
-use crate::pod::Summary;
+use crate::pod::PodSummary;
 use crate::pod::object::Pod;
 use crate::pod::settings::SERVICE;
 use crate::service::ServiceList;
 
 /// A page is in memory as a whole, and one Pod can have more than 1 MiB.
-const PAGE_PODS: u32 = 100;
+const POD_PAGE_SIZE: u32 = 100;
 
 /// The maximum number of updates that wait while the sets are built.
 const UPDATES_MAX: usize = 4_096;
 
 /// The bounds of the time between two builds of the sets. Each build reads all Pods. A status or a
 /// zone can change without an update.
-const BUILD_PAUSE_MIN: Duration = Duration::from_millis(20);
-const BUILD_PAUSE_MAX: Duration = Duration::from_secs(5);
+const REBUILD_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const REBUILD_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// The bounds of the pause after a failure. It doubles while failures follow each other.
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(4);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
 
 const LIST_SERVICES_INTERVAL: Duration = Duration::from_secs(15);
 
 type Updates = mpsc::Sender<(String, Update)>;
 
 /// Keeps `sets` and `warnings` equal to the Pods. Never returns.
-pub(crate) async fn follow(
+pub(crate) async fn run(
     client: Client,
     mut inventory: Inventory,
     sets: watch::Sender<Sets>,
-    warnings: watch::Sender<Wanted>,
+    warnings: watch::Sender<DesiredWrites>,
 ) {
     let (sender, mut receiver) = mpsc::channel(UPDATES_MAX);
     let start = |name: &str| watch_namespace(client.clone(), name.to_owned(), sender.clone());
@@ -56,9 +56,9 @@ pub(crate) async fn follow(
             .map(|name| list_services(client.clone(), name.to_owned(), sender.clone())),
     );
 
-    let (nodes, wanted_nodes) = watch::channel(BTreeSet::new());
+    let (nodes, desired_nodes) = watch::channel(BTreeSet::new());
     let (read_zones, mut zones) = watch::channel(HashMap::new());
-    let read = zones::follow(client, wanted_nodes, read_zones);
+    let read = zones::run(client, desired_nodes, read_zones);
 
     let publish = async move {
         let mut updates = Vec::new();
@@ -66,7 +66,7 @@ pub(crate) async fn follow(
             tokio::select! {
                 _ = receiver.recv_many(&mut updates, UPDATES_MAX) => {}
                 _ = zones.changed() => {}
-                () = sleep(BUILD_PAUSE_MAX) => {}
+                () = sleep(REBUILD_INTERVAL_MAX) => {}
             }
             for (namespace, update) in updates.drain(..) {
                 inventory.apply(&namespace, update);
@@ -77,28 +77,28 @@ pub(crate) async fn follow(
                     let previous = std::mem::replace(nodes, inventory.nodes());
                     previous != *nodes
                 });
-                warnings.send_replace(warnings_of(&inventory));
+                warnings.send_replace(warning_writes(&inventory));
             }
 
             let built = {
                 let zones = zones.borrow();
                 inventory.sets(|node| zones.get(node).map(String::as_str), Timestamp::now())
             };
-            let _earlier = sets.send_replace(built);
-            sleep(BUILD_PAUSE_MIN).await;
+            let _previous = sets.send_replace(built);
+            sleep(REBUILD_INTERVAL_MIN).await;
         }
     };
 
     tokio::join!(watches, lists, read, publish);
 }
 
-fn warnings_of(inventory: &Inventory) -> Wanted {
-    let mut wanted = Wanted::new();
+fn warning_writes(inventory: &Inventory) -> DesiredWrites {
+    let mut desired = DesiredWrites::new();
     for (pod, warning) in inventory.warnings() {
-        let writes = wanted.entry(pod.namespace.clone()).or_default();
+        let writes = desired.entry(pod.namespace.clone()).or_default();
         writes.push(Write::Warn(pod.clone(), warning));
     }
-    wanted
+    desired
 }
 
 /// Services cause only warnings, so a late or failed list delays no Pod.
@@ -126,7 +126,7 @@ async fn list_services(client: Client, namespace: String, updates: Updates) {
 /// Watches the Pods of a namespace. It starts a new watcher after each failure. The old watcher
 /// would resume without a new list, so nothing would show that the Pods are known again.
 async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
-    let mut pause = RETRY_PAUSE_MIN;
+    let mut backoff = BACKOFF_MIN;
     let mut logged = String::new();
     loop {
         let started = Instant::now();
@@ -141,11 +141,11 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
         let failed = (namespace.clone(), Update::Failed(problem));
         let _stopping = updates.send(failed).await;
 
-        if started.elapsed() > RETRY_PAUSE_MAX {
-            pause = RETRY_PAUSE_MIN;
+        if started.elapsed() > BACKOFF_MAX {
+            backoff = BACKOFF_MIN;
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(RETRY_PAUSE_MAX);
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -153,8 +153,8 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
 async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates) -> (String, bool) {
     let config = watcher::Config::default()
         .labels(SERVICE)
-        .page_size(PAGE_PODS);
-    let mut events = pin!(watcher(pods, config.timeout(WATCH_SECONDS)));
+        .page_size(POD_PAGE_SIZE);
+    let mut events = pin!(watcher(pods, config.timeout(WATCH_TIMEOUT_SECONDS)));
 
     let mut list = Vec::new();
     let mut was_listed = false;
@@ -165,7 +165,7 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
                 continue;
             }
             Some(Ok(Event::InitApply(pod))) => {
-                list.push(Summary::from_pod(&pod));
+                list.push(PodSummary::from_pod(&pod));
                 continue;
             }
             Some(Ok(Event::InitDone)) => {
@@ -173,7 +173,7 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
                 was_listed = true;
                 Update::Listed(std::mem::take(&mut list))
             }
-            Some(Ok(Event::Apply(pod))) => Update::Changed(Box::new(Summary::from_pod(&pod))),
+            Some(Ok(Event::Apply(pod))) => Update::Changed(Box::new(PodSummary::from_pod(&pod))),
             Some(Ok(Event::Delete(pod))) => Update::Deleted(pod.name_any()),
             Some(Err(error)) => return (describe(&error), was_listed),
             None => return ("the watcher ended".to_owned(), was_listed),

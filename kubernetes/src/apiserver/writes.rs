@@ -14,19 +14,19 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::apiserver::describe;
-use crate::apiserver::events::{self, Event, REPEAT_AFTER};
-use crate::pod::health::GATE;
+use crate::apiserver::events::{self, Event, REFRESH_INTERVAL};
+use crate::pod::health::READINESS_GATE;
 use crate::pod::object::Pod;
 use crate::pod::{PodRef, Warning};
 
-const WRITES_AT_ONCE: usize = 8;
+const CONCURRENT_WRITES_MAX: usize = 8;
 
 /// The bounds of the pause after a failed write. It doubles with each failure.
-const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// The writes that should be done. The keys let the sender replace a part of them.
-pub(crate) type Wanted = BTreeMap<String, Vec<Write>>;
+pub(crate) type DesiredWrites = BTreeMap<String, Vec<Write>>;
 
 /// A request to the apiserver that is safe to repeat.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -38,41 +38,45 @@ pub(crate) enum Write {
 #[derive(Debug, Clone, Copy)]
 enum Progress {
     New,
-    Failed { at: Instant, pause: Duration },
+    Failed { at: Instant, backoff: Duration },
     Done { at: Instant },
 }
 
 /// Does each wanted write. Repeats it while it is wanted, and sooner after a failure.
-pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wanted>) {
+pub(crate) async fn reconcile(client: Client, mut desired: watch::Receiver<DesiredWrites>) {
     let mut writes = HashMap::new();
     loop {
-        let earlier = std::mem::take(&mut writes);
+        let previous = std::mem::take(&mut writes);
         let mut attempts = Vec::new();
-        for write in wanted.borrow_and_update().values().flatten() {
-            let progress = earlier.get(write).copied().unwrap_or(Progress::New);
+        for write in desired.borrow_and_update().values().flatten() {
+            let progress = previous.get(write).copied().unwrap_or(Progress::New);
             writes.insert(write.clone(), progress);
 
-            let pause = match progress {
+            let backoff = match progress {
                 Progress::New => None,
-                Progress::Done { at } if at.elapsed() >= REPEAT_AFTER => None,
-                Progress::Failed { at, pause } if at.elapsed() >= pause => Some(pause),
+                Progress::Done { at } if at.elapsed() >= REFRESH_INTERVAL => None,
+                Progress::Failed { at, backoff } if at.elapsed() >= backoff => Some(backoff),
                 Progress::Failed { .. } | Progress::Done { .. } => continue,
             };
-            attempts.push(attempt(client.clone(), write.clone(), pause));
+            attempts.push(attempt(client.clone(), write.clone(), backoff));
         }
 
-        let attempts = stream::iter(attempts).buffer_unordered(WRITES_AT_ONCE);
+        let attempts = stream::iter(attempts).buffer_unordered(CONCURRENT_WRITES_MAX);
         writes.extend(attempts.collect::<Vec<_>>().await);
 
-        if let Ok(Err(_stopping)) = timeout(RETRY_PAUSE_MIN, wanted.changed()).await {
+        if let Ok(Err(_stopping)) = timeout(BACKOFF_MIN, desired.changed()).await {
             return;
         }
     }
 }
 
-/// Tries a write once. `last_pause` is `None` for the first attempt. Only the failure of that
+/// Tries a write once. `last_backoff` is `None` for the first attempt. Only the failure of that
 /// attempt is logged, so that retries do not fill the log.
-async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> (Write, Progress) {
+async fn attempt(
+    client: Client,
+    write: Write,
+    last_backoff: Option<Duration>,
+) -> (Write, Progress) {
     let result = match &write {
         Write::OpenGate(pod) => open_gate(client, pod).await,
         Write::Warn(pod, warning) => warn(client, pod, warning).await,
@@ -87,16 +91,16 @@ async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> 
     };
 
     match &write {
-        _ if last_pause.is_some() => {}
+        _ if last_backoff.is_some() => {}
         Write::OpenGate(pod) => tracing::warn!(%pod, "cannot open the readiness gate: {error}"),
         Write::Warn(pod, Warning { message, .. }) => {
             tracing::warn!(%pod, "cannot create the Event {message:?}: {error}");
         }
     }
 
-    let pause = last_pause.map_or(RETRY_PAUSE_MIN, |pause| (pause * 2).min(RETRY_PAUSE_MAX));
+    let backoff = last_backoff.map_or(BACKOFF_MIN, |backoff| (backoff * 2).min(BACKOFF_MAX));
     let at = Instant::now();
-    (write, Progress::Failed { at, pause })
+    (write, Progress::Failed { at, backoff })
 }
 
 async fn open_gate(client: Client, pod: &PodRef) -> kube::Result<()> {
@@ -104,7 +108,7 @@ async fn open_gate(client: Client, pod: &PodRef) -> kube::Result<()> {
     let patch = Patch::Strategic(json!({
         "metadata": { "uid": pod.uid },
         "status": { "conditions": [{
-            "type": GATE,
+            "type": READINESS_GATE,
             "status": "True",
             "lastTransitionTime": Time(Timestamp::now()),
         }] },

@@ -15,12 +15,12 @@ const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// A new Pod waits at most this long for its zone. It is long, because a new process would
 /// otherwise remove the zones of all instances while the apiserver is slow.
-const READ_TIME_MAX: Duration = Duration::from_secs(15);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-const READS_AT_ONCE: usize = 32;
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const CONCURRENT_READS_MAX: usize = 32;
 
-const REPEAT_AFTER_SUCCESS: Duration = Duration::from_secs(600);
-const REPEAT_AFTER_FAILURE: Duration = Duration::from_secs(60);
+const REFRESH_AFTER_SUCCESS: Duration = Duration::from_secs(600);
+const REFRESH_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
 /// The zones of the Nodes that have instances.
 struct Zones {
@@ -35,11 +35,11 @@ struct Entry {
     read_at: Option<Instant>,
 }
 
-/// Publishes the zones of the `wanted` Nodes. A zone is empty if the Node has none, or if the Node
+/// Publishes the zones of the `desired` Nodes. A zone is empty if the Node has none, or if the Node
 /// could never be read.
-pub(super) async fn follow(
+pub(super) async fn run(
     client: Client,
-    mut wanted: watch::Receiver<BTreeSet<String>>,
+    mut desired: watch::Receiver<BTreeSet<String>>,
     published: watch::Sender<HashMap<String, String>>,
 ) {
     let mut zones = Zones {
@@ -47,7 +47,7 @@ pub(super) async fn follow(
         nodes: HashMap::new(),
     };
     loop {
-        let nodes = wanted.borrow_and_update().clone();
+        let nodes = desired.borrow_and_update().clone();
         zones.read(nodes).await;
         published.send_replace(
             zones
@@ -56,7 +56,7 @@ pub(super) async fn follow(
                 .map(|(node, entry)| (node.clone(), entry.zone.clone()))
                 .collect(),
         );
-        if let Ok(Err(_stopping)) = timeout(REPEAT_AFTER_FAILURE, wanted.changed()).await {
+        if let Ok(Err(_stopping)) = timeout(REFRESH_AFTER_FAILURE, desired.changed()).await {
             return;
         }
     }
@@ -74,18 +74,18 @@ impl Zones {
             let entry = self.nodes.entry(node.clone()).or_default();
             if entry.read_at <= Some(now) {
                 // The read counts as failed until it succeeds below.
-                entry.read_at = Some(now + REPEAT_AFTER_FAILURE);
+                entry.read_at = Some(now + REFRESH_AFTER_FAILURE);
                 reads.push(read_zone(self.api.clone(), node));
             }
         }
 
         let mut missing = reads.len();
         let mut failure = None;
-        let mut reads = stream::iter(reads).buffer_unordered(READS_AT_ONCE);
-        while let Ok(Some(result)) = timeout_at(now + READ_TIME_MAX, reads.next()).await {
+        let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX);
+        while let Ok(Some(result)) = timeout_at(now + READ_TIMEOUT, reads.next()).await {
             match result {
                 Ok((node, zone)) => {
-                    let read_at = Some(now + REPEAT_AFTER_SUCCESS);
+                    let read_at = Some(now + REFRESH_AFTER_SUCCESS);
                     self.nodes.insert(node, Entry { zone, read_at });
                     missing -= 1;
                 }
@@ -94,7 +94,7 @@ impl Zones {
         }
 
         if missing > 0 {
-            let failure = failure.unwrap_or_else(|| format!("no success within {READ_TIME_MAX:?}"));
+            let failure = failure.unwrap_or_else(|| format!("no success within {READ_TIMEOUT:?}"));
             tracing::warn!(nodes = missing, "cannot read the zones of Nodes: {failure}");
         }
     }
@@ -108,7 +108,7 @@ async fn read_zone(api: Api<Node>, node: String) -> kube::Result<(String, String
             Err(kube::Error::Api(status)) if status.is_forbidden() => {
                 return Err(kube::Error::Api(status));
             }
-            Err(_) => sleep(RETRY_PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     };
     let zone = metadata.and_then(|metadata| metadata.labels().get(ZONE_LABEL).cloned());

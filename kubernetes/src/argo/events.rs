@@ -13,16 +13,16 @@ use crate::argo::service_state::{ServiceState, is_live};
 /// The current step of the rollout of the new release, or its verdict.
 pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event> {
     let (rollout, canary) = service
-        .newest()
+        .latest_rollout()
         .filter(|(_, canary)| *canary == argo.new.group)?;
-    let is_of_pause = argo.pause.as_ref() == Some(&rollout.reason);
+    let matches_pause = argo.pause.as_ref() == Some(&rollout.reason);
     // The verdict of an earlier attempt says nothing about a retry.
-    if !(is_live(rollout) || is_of_pause || argo.is_aborted || service.shipped().is_some()) {
+    if !(is_live(rollout) || matches_pause || argo.is_aborted || service.completed().is_some()) {
         return None;
     }
 
     let name = &argo.service;
-    let why = &rollout.message;
+    let reason = &rollout.message;
     let steps = &rollout.plan().steps_basis_points;
     let step = rollout.step.map_or(0, |step| step as usize + 1);
     let share = step.checked_sub(1).and_then(|index| steps.get(index));
@@ -37,7 +37,7 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
         RolloutState::Passed | RolloutState::NotAnalyzed => return None,
         RolloutState::Starting | RolloutState::Unspecified => Event::normal(
             "Starting",
-            format!("{canary} waits for its first step. {why}"),
+            format!("{canary} waits for its first step. {reason}"),
         ),
         RolloutState::Progressing => Event::normal(
             "Step",
@@ -49,30 +49,31 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
         RolloutState::Paused => Event::normal(
             "Paused",
             format!(
-                "{canary} is paused at {share}: {why}. {}",
+                "{canary} is paused at {share}: {reason}. {}",
                 commands("resume")
             ),
         ),
         RolloutState::Held => Event::warning(
             "Held",
             format!(
-                "{canary} is held at {share}: {why}. {}. For another plan, change the annotation, then abort and retry in Argo",
+                "{canary} is held at {share}: {reason}. {}. For another plan, change the annotation, then abort and retry in Argo",
                 commands("promote")
             ),
         ),
-        RolloutState::Completed if service.shipped().is_none() => return None,
+        RolloutState::Completed if service.completed().is_none() => return None,
         RolloutState::Completed if rollout.cause() == RolloutCause::Operator => {
-            Event::warning("NotAnalyzed", format!("Not judged: {canary} was {why}"))
+            Event::warning("NotAnalyzed", format!("Not judged: {canary} was {reason}"))
         }
         RolloutState::Completed => {
-            Event::normal("Completed", format!("{canary} has all calls: {why}"))
+            Event::normal("Completed", format!("{canary} has all calls: {reason}"))
         }
         RolloutState::RolledBack => {
-            Event::warning("RolledBack", format!("{canary} gets no calls: {why}"))
+            Event::warning("RolledBack", format!("{canary} gets no calls: {reason}"))
         }
-        RolloutState::TakenOver => {
-            Event::warning("TakenOver", format!("{canary} is no longer judged: {why}"))
-        }
+        RolloutState::TakenOver => Event::warning(
+            "TakenOver",
+            format!("{canary} is no longer judged: {reason}"),
+        ),
     };
 
     event.key += &format!(".{}.{step}", rollout.id);
@@ -83,8 +84,9 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
 pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> Option<Event> {
     let stable = &argo.stable.group;
     let new = &argo.new.group;
-    let has_requests = format!("{stable} has all calls, because it is the stable release of Argo");
-    let stable_was_control = before.newest().is_some_and(|(rollout, _)| {
+    let switched_message =
+        format!("{stable} has all calls, because it is the stable release of Argo");
+    let stable_was_control = before.latest_rollout().is_some_and(|(rollout, _)| {
         rollout
             .targets
             .iter()
@@ -94,13 +96,13 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
     let mut event = match (action, before.group(stable).map(|group| group.state())) {
         (Action::SwitchToStable, Some(GroupState::RolledBack)) => Event::warning(
             "NotAnalyzed",
-            format!("{has_requests}. It was rolled back before"),
+            format!("{switched_message}. It was rolled back before"),
         ),
         (Action::SwitchToStable, _) if !stable_was_control => {
-            Event::warning("NotAnalyzed", format!("Not judged: {has_requests}"))
+            Event::warning("NotAnalyzed", format!("Not judged: {switched_message}"))
         }
         (Action::SwitchToStable | Action::RollBack(_), _) => {
-            Event::normal("Switched", has_requests)
+            Event::normal("Switched", switched_message)
         }
         (Action::MakeStable(hash), _) => Event::normal(
             "Stable",
@@ -109,7 +111,7 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
                  be compared with it"
             ),
         ),
-        (Action::ResumeArgo, _) if before.shipped().is_none() => Event::warning(
+        (Action::ResumeArgo, _) if before.completed().is_none() => Event::warning(
             "NotAnalyzed",
             format!("Not judged: {new} has got all calls without a rollout"),
         ),
@@ -133,18 +135,18 @@ pub(super) fn stable_not_ready(argo: &Releases, ready: usize, needed: usize) -> 
     let stable = &argo.stable.group;
     let new = &argo.new.group;
 
-    let waits = format!(
+    let waiting_message = format!(
         "The stable release {stable} gets all calls when {needed} of its Pods are ready. It has {ready}"
     );
     match argo.pause {
         Some(_) => Event::warning(
             "StableNotReady",
             format!(
-                "{waits}. {new} is not judged until then. Repair these Pods, or revert the commit. \
+                "{waiting_message}. {new} is not judged until then. Repair these Pods, or revert the commit. \
                  Only if you trust {new} without a verdict: trimtab switch {name} {new}"
             ),
         ),
-        None => Event::normal("Waiting", waits),
+        None => Event::normal("Waiting", waiting_message),
     }
 }
 
@@ -158,24 +160,24 @@ pub(super) fn rolled_back_early(argo: &Releases) -> Event {
     Event::warning("ActionRequired", message)
 }
 
-pub(super) fn needs_decision(argo: &Releases, why: &str) -> Event {
+pub(super) fn action_required(argo: &Releases, reason: &str) -> Event {
     let name = &argo.service;
     let stable = &argo.stable.group;
     let new = &argo.new.group;
 
     let message = format!(
-        "{why}. To finish: trimtab switch {name} {new} && trimtab teardown {name} {stable} --wait. \
+        "{reason}. To finish: trimtab switch {name} {new} && trimtab teardown {name} {stable} --wait. \
          To go back: trimtab rollback {name} {new}"
     );
     Event::warning("ActionRequired", message)
 }
 
-pub(super) fn switched_by_hand(argo: &Releases, service: &ServiceState, delay: Duration) -> Event {
+pub(super) fn switched_manually(argo: &Releases, service: &ServiceState, delay: Duration) -> Event {
     let new = &argo.new.group;
     let seconds = delay.as_secs();
     let message =
         format!("{new} has all calls. The old release is torn down {seconds} s after that change");
-    match service.shipped() {
+    match service.completed() {
         Some(_) => Event::normal("TeardownScheduled", message),
         None => Event::warning("NotAnalyzed", format!("Not judged: {message}")),
     }

@@ -4,7 +4,7 @@ use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
-use trimtab_admin::rollout::{Plan, Start, Steering};
+use trimtab_admin::rollout::{Plan, RolloutUpdate, Start};
 use trimtab_client::Error;
 use trimtab_proto::v1::{GroupRef, RolloutAction};
 
@@ -18,7 +18,7 @@ use crate::argo::service_state::ServiceState;
 impl Controller {
     /// Carries out an action. Returns `false` if the Rollout or the service has changed since it
     /// was read. Nothing is done then, because the action may no longer be the right one.
-    pub(super) async fn act(
+    pub(super) async fn execute(
         &self,
         argo: &ArgoRollout,
         releases: &Releases,
@@ -33,16 +33,16 @@ impl Controller {
         let result = match action {
             Action::Start(plan) => self.start_rollout(releases, plan).await,
             Action::Promote(id) => {
-                self.steer(releases, *id, RolloutAction::PromoteAll, "promoted in Argo")
+                self.update_rollout(releases, *id, RolloutAction::PromoteAll, "promoted in Argo")
                     .await
             }
             Action::Pause(id) => {
-                self.steer(releases, *id, RolloutAction::Pause, "spec.paused is set")
+                self.update_rollout(releases, *id, RolloutAction::Pause, "spec.paused is set")
                     .await
             }
             Action::RollBack(id) => {
                 let reason = "Argo has aborted or replaced it";
-                self.steer(releases, *id, RolloutAction::Abort, reason)
+                self.update_rollout(releases, *id, RolloutAction::Abort, reason)
                     .await
             }
             Action::SwitchToStable => self.switch_to_stable(releases, state).await,
@@ -95,25 +95,22 @@ impl Controller {
     }
 
     /// Promotes, pauses or aborts the rollout with this id.
-    async fn steer(
+    async fn update_rollout(
         &self,
         releases: &Releases,
         id: u64,
         action: RolloutAction,
         reason: &str,
     ) -> Result<(), Error> {
-        let steering = Steering {
+        let update = RolloutUpdate {
             expected_id: Some(id),
-            ..Steering::new(&releases.service, action)
+            ..RolloutUpdate::new(&releases.service, action)
         };
         let options = ChangeOptions {
             force: true,
             ..change_options(reason)
         };
-        self.admin
-            .update_rollout(&steering, &options)
-            .await
-            .map(drop)
+        self.admin.update_rollout(&update, &options).await.map(drop)
     }
 
     /// Gives all calls to the stable release, unless the route has changed since `state` was read.

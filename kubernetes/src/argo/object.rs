@@ -60,7 +60,7 @@ pub(super) fn resource() -> ApiResource {
 
 impl Status {
     /// The start of the pause in which Argo waits for a verdict.
-    pub(super) fn waits_since(&self) -> Option<&str> {
+    pub(super) fn paused_since(&self) -> Option<&str> {
         let pause = self
             .pause_conditions
             .iter()
@@ -82,8 +82,8 @@ impl Spec {
 
     /// The plan of the annotation, or what is wrong with it.
     pub(super) fn plan(&self, annotation: &str) -> Result<Plan, String> {
-        let words = shlex::split(annotation).ok_or("a quote is not closed")?;
-        let flags = Flags::try_parse_from(words).map_err(|error| {
+        let args = shlex::split(annotation).ok_or("a quote is not closed")?;
+        let flags = Flags::try_parse_from(args).map_err(|error| {
             let text = error.to_string();
             let first_line = text
                 .trim_start_matches("error: ")

@@ -63,11 +63,11 @@ impl Releases {
             _ => return Err(None),
         };
 
-        let (services, pods) = pods_of(&origin, snapshot);
+        let (services, pods) = workload_pods(&origin, snapshot);
         let stable = Release::new(&status.stable_hash, &pods);
         let new = Release::new(&status.new_hash, &pods);
         let pause = status
-            .waits_since()
+            .paused_since()
             .map(|since| format!("Argo paused {} at {since}", status.new_hash));
 
         let Some(annotation) = argo.annotations().get(ANNOTATION) else {
@@ -76,25 +76,25 @@ impl Releases {
             return Err(pods
                 .iter()
                 .any(|pod| pod.group == status.stable_hash)
-                .then(|| not_followed(problem)));
+                .then(|| not_managed(problem)));
         };
 
         let services: Vec<&str> = services.into_iter().collect();
         let service = match services.as_slice() {
             [] => {
                 return Err(
-                    pause.map(|_| not_followed("no running Pod has the label trimtab/service"))
+                    pause.map(|_| not_managed("no running Pod has the label trimtab/service"))
                 );
             }
             [_] if stable.group == new.group && status.stable_hash != status.new_hash => {
-                return Err(Some(not_followed(
+                return Err(Some(not_managed(
                     "both releases have the same label trimtab/group. Remove it",
                 )));
             }
             [only] => (*only).to_owned(),
             several => {
                 let problem = format!("its Pods belong to the services {}", several.join(" and "));
-                return Err(Some(not_followed(&problem)));
+                return Err(Some(not_managed(&problem)));
             }
         };
 
@@ -142,7 +142,7 @@ impl Release {
 }
 
 /// The Pods of a workload, and the services of those that do not terminate.
-fn pods_of<'a>(
+fn workload_pods<'a>(
     origin: &InstanceOrigin,
     snapshot: &'a Snapshot,
 ) -> (BTreeSet<&'a str>, Vec<&'a Instance>) {
@@ -163,7 +163,7 @@ fn pods_of<'a>(
     (services, pods)
 }
 
-pub(super) fn not_followed(problem: &str) -> Event {
+pub(super) fn not_managed(problem: &str) -> Event {
     Event::warning(
         "NotManaged",
         format!(

@@ -6,7 +6,7 @@ use crate::apiserver::events::Event;
 use crate::argo::action::Action;
 use crate::argo::events;
 use crate::argo::object::TEARDOWN_AFTER;
-use crate::argo::releases::{Releases, not_followed};
+use crate::argo::releases::{Releases, not_managed};
 use crate::argo::service_state::{ServiceState, is_live};
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
     if let Some(problem) = other_owner(argo, service) {
         return Decision {
             action: None,
-            events: vec![not_followed(&problem)],
+            events: vec![not_managed(&problem)],
         };
     }
 
@@ -77,15 +77,15 @@ fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
 fn next(argo: &Releases, service: &ServiceState) -> Next {
     let stable = argo.stable.group.as_str();
     let new = argo.new.group.as_str();
-    let is_wanted = |group: &str| group == stable || (group == new && !argo.is_aborted);
+    let is_desired = |group: &str| group == stable || (group == new && !argo.is_aborted);
 
     if let Some(hash) = replaced_before_teardown(argo, service) {
         return Ok(Some(Action::MakeStable(hash.to_owned())));
     }
 
-    if let Some((rollout, canary)) = service.newest() {
-        let is_shipped =
-            rollout.state() == RolloutState::Completed && service.has_all_requests(canary);
+    if let Some((rollout, canary)) = service.latest_rollout() {
+        let is_completed =
+            rollout.state() == RolloutState::Completed && service.has_all_traffic(canary);
         let returns_to_stable = rollout
             .targets
             .iter()
@@ -95,10 +95,10 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
             return Ok(Some(Action::Promote(rollout.id)));
         }
         // Unlike a switch, a rollback also keeps the group from being a fallback.
-        if !is_wanted(canary) && (is_live(rollout) || is_shipped) && returns_to_stable {
+        if !is_desired(canary) && (is_live(rollout) || is_completed) && returns_to_stable {
             return Ok(Some(Action::RollBack(rollout.id)));
         }
-        if is_live(rollout) && !is_wanted(canary) {
+        if is_live(rollout) && !is_desired(canary) {
             return switch(argo, service);
         }
         if is_live(rollout) {
@@ -111,16 +111,16 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
     }
 
     let weights = &service.status.route().weights;
-    if weights.iter().any(|weight| !is_wanted(&weight.group)) {
+    if weights.iter().any(|weight| !is_desired(&weight.group)) {
         return switch(argo, service);
     }
 
-    answer_pause(argo, service)
+    handle_pause(argo, service)
 }
 
 /// Decides the next action while no rollout is live and only wanted releases have weight. There
 /// is something to do only if Argo waits for a verdict.
-fn answer_pause(argo: &Releases, service: &ServiceState) -> Next {
+fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
     let new = argo.new.group.as_str();
     if argo.is_paused_by_user {
         return Ok(None);
@@ -133,14 +133,14 @@ fn answer_pause(argo: &Releases, service: &ServiceState) -> Next {
         .rollouts
         .iter()
         .any(|rollout| rollout.reason == *pause);
-    if service.has_all_requests(new) {
+    if service.has_all_traffic(new) {
         finish(argo, service)
     } else if !has_started {
         start(argo, service)
     } else if service.weight(new) == 0 {
         Ok(Some(Action::AbortArgo))
     } else {
-        Err(events::needs_decision(
+        Err(events::action_required(
             argo,
             "The weights were set by hand, so nothing is judged",
         ))
@@ -162,14 +162,14 @@ fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> O
     let (group, hash) = argo
         .hashes
         .iter()
-        .find(|(group, _)| service.has_all_requests(group))?;
+        .find(|(group, _)| service.has_all_traffic(group))?;
     (group != stable && group != new).then_some(hash)
 }
 
 fn start(argo: &Releases, service: &ServiceState) -> Next {
-    let mut judged = service.rollouts.iter().flat_map(|rollout| &rollout.targets);
+    let mut analyzed = service.rollouts.iter().flat_map(|rollout| &rollout.targets);
     if service.is_rolled_back(&argo.new.group)
-        && !judged.any(|target| target.canary == argo.new.group)
+        && !analyzed.any(|target| target.canary == argo.new.group)
     {
         return Err(events::rolled_back_early(argo));
     }
@@ -215,12 +215,13 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
         _ => return Ok(Some(Action::ResumeArgo)),
     }
 
-    if let Some(shipped) = service.shipped() {
-        if shipped.teardown_in.is_some() {
+    if let Some(completed) = service.completed() {
+        if completed.teardown_in.is_some() {
             return Ok(None);
         }
-        if shipped.plan().teardown_after.is_some() && shipped.cause() != RolloutCause::Operator {
-            return Err(events::needs_decision(
+        if completed.plan().teardown_after.is_some() && completed.cause() != RolloutCause::Operator
+        {
+            return Err(events::action_required(
                 argo,
                 "The rollout has cancelled the teardown of the old release",
             ));
@@ -230,7 +231,7 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
     let planned = argo.plan.as_ref().ok().and_then(|plan| plan.teardown_after);
     let delay = planned.unwrap_or(TEARDOWN_AFTER);
     if service.route_age < delay {
-        return Err(events::switched_by_hand(argo, service, delay));
+        return Err(events::switched_manually(argo, service, delay));
     }
 
     let alarms = &service.status.alarms;
@@ -238,7 +239,7 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
         .iter()
         .find(|alarm| alarm.severity() != Severity::Warning)
     {
-        Some(alarm) => Err(events::needs_decision(
+        Some(alarm) => Err(events::action_required(
             argo,
             &format!("The service has an alarm: {}", alarm.message),
         )),

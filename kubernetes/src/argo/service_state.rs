@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_admin::percent::WHOLE;
+use trimtab_admin::percent::TOTAL_BASIS_POINTS;
 use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, Rollout, RolloutState};
 
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) fn is_live(rollout: &Rollout) -> bool {
 
 impl ServiceState {
     /// The newest rollout, and its canary.
-    pub(super) fn newest(&self) -> Option<(&Rollout, &str)> {
+    pub(super) fn latest_rollout(&self) -> Option<(&Rollout, &str)> {
         let rollout = self.rollouts.first()?;
         let target = rollout
             .targets
@@ -34,9 +34,9 @@ impl ServiceState {
     }
 
     /// The rollout that has given its canary all calls, if that still has them.
-    pub(super) fn shipped(&self) -> Option<&Rollout> {
-        let (rollout, canary) = self.newest()?;
-        (rollout.state() == RolloutState::Completed && self.has_all_requests(canary))
+    pub(super) fn completed(&self) -> Option<&Rollout> {
+        let (rollout, canary) = self.latest_rollout()?;
+        (rollout.state() == RolloutState::Completed && self.has_all_traffic(canary))
             .then_some(rollout)
     }
 
@@ -59,7 +59,7 @@ impl ServiceState {
         found.map_or(0, |weight| weight.basis_points)
     }
 
-    pub(super) fn has_all_requests(&self, group: &str) -> bool {
-        self.weight(group) == WHOLE
+    pub(super) fn has_all_traffic(&self, group: &str) -> bool {
+        self.weight(group) == TOTAL_BASIS_POINTS
     }
 }

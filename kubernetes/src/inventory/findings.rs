@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::pod::{PodRef, Running, Warning};
+use crate::pod::{PodRef, RunningPod, Warning};
 use crate::service::Service;
 
 /// The Pods of one namespace.
-type Pods<'a> = [(&'a PodRef, &'a Running)];
+type Pods<'a> = [(&'a PodRef, &'a RunningPod)];
 
 /// For each Pod, a Service that also selects Pods of another group.
 pub(super) fn bypasses<'a>(

@@ -15,17 +15,17 @@ use trimtab_proto::v1::InstanceStatus;
 use crate::pod::object::{Condition, ContainerStatus, Pod};
 
 /// The readiness gate that the sync opens.
-pub(crate) const GATE: &str = "trimtab/registered";
+pub(crate) const READINESS_GATE: &str = "trimtab/registered";
 
 const READY: &str = "Ready";
 const CONTAINERS_READY: &str = "ContainersReady";
 
 /// The reason of `Ready` from the moment when the containers are ready until the kubelet has seen
 /// that all gates are open. That can be seconds after they opened.
-const WAITS_FOR_GATES: &str = "ReadinessGatesNotReady";
+const GATES_NOT_READY: &str = "ReadinessGatesNotReady";
 
 /// The time for the first readiness probe of a kubelet that has returned: three default periods.
-const FIRST_PROBE_WITHIN: SignedDuration = SignedDuration::from_secs(30);
+const FIRST_PROBE_TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
 
 /// The status of an instance until its Pod changes.
 #[derive(Debug, Clone, Copy)]
@@ -44,8 +44,8 @@ impl Health {
             InstanceStatus::Starting
         } else if !is_true(pod, CONTAINERS_READY) {
             let starting = Self::Constant(InstanceStatus::Starting);
-            return first_probe_due(pod).map_or(starting, Self::SuspectUntil);
-        } else if is_true(pod, READY) || reason == Some(WAITS_FOR_GATES) {
+            return first_probe_deadline(pod).map_or(starting, Self::SuspectUntil);
+        } else if is_true(pod, READY) || reason == Some(GATES_NOT_READY) {
             InstanceStatus::Ready
         } else {
             InstanceStatus::Suspect
@@ -65,7 +65,7 @@ impl Health {
 /// Why the instance is not READY. Empty if it is. `problem` is what the kubelet says about a
 /// container that does not run.
 pub(super) fn reason(pod: &Pod, problem: Option<String>) -> String {
-    let runs = |container: &ContainerStatus| container.state.running.started_at.0.is_some();
+    let is_running = |container: &ContainerStatus| container.state.running.started_at.0.is_some();
     let containers = &pod.status.container_statuses;
     match Health::from_pod(pod) {
         Health::Constant(InstanceStatus::Ready) => String::new(),
@@ -77,7 +77,7 @@ pub(super) fn reason(pod: &Pod, problem: Option<String>) -> String {
             "the readiness gate {} is not open",
             closed_gate(pod).unwrap_or_default()
         ),
-        _ if !containers.is_empty() && containers.iter().all(runs) => {
+        _ if !containers.is_empty() && containers.iter().all(is_running) => {
             "a container does not pass its readiness or startup probe".to_owned()
         }
         _ => problem.unwrap_or_else(|| "a container does not run".to_owned()),
@@ -86,7 +86,7 @@ pub(super) fn reason(pod: &Pod, problem: Option<String>) -> String {
 
 /// A gate of another controller that is not open.
 fn closed_gate(pod: &Pod) -> Option<&str> {
-    gates(pod).find(|gate| *gate != GATE && !is_true(pod, gate))
+    gates(pod).find(|gate| *gate != READINESS_GATE && !is_true(pod, gate))
 }
 
 /// The time by which a kubelet that has returned must have probed the Pod. `None` if the containers
@@ -95,27 +95,27 @@ fn closed_gate(pod: &Pod) -> Option<&str> {
 /// A kubelet that has restarted reports running containers as not ready, until it has probed them.
 /// If its node was lost, `Ready` became false before that, while the same containers ran. A failed
 /// probe changes both conditions at once.
-fn first_probe_due(pod: &Pod) -> Option<Timestamp> {
+fn first_probe_deadline(pod: &Pod) -> Option<Timestamp> {
     let since = |kind| condition(pod, kind)?.last_transition_time.0;
-    let lost = since(READY)?;
-    let returned = since(CONTAINERS_READY)?;
+    let lost_at = since(READY)?;
+    let returned_at = since(CONTAINERS_READY)?;
 
     let started = |container: &ContainerStatus| container.state.running.started_at.0;
     let mut containers = pod.status.container_statuses.iter();
-    let kept_running = containers.all(|c| started(c).is_some_and(|started| started < lost));
+    let kept_running = containers.all(|c| started(c).is_some_and(|started| started < lost_at));
 
-    let due = returned.checked_add(FIRST_PROBE_WITHIN).ok()?;
-    (lost < returned && kept_running).then_some(due)
+    let due = returned_at.checked_add(FIRST_PROBE_TIMEOUT).ok()?;
+    (lost_at < returned_at && kept_running).then_some(due)
 }
 
 /// Whether all containers have ended for good. Another Pod may have the address already.
-pub(super) fn has_ended(pod: &Pod) -> bool {
+pub(super) fn has_terminated(pod: &Pod) -> bool {
     matches!(pod.status.phase.as_str(), "Succeeded" | "Failed")
 }
 
-/// Whether the Pod has the gate [`GATE`].
+/// Whether the Pod has the gate [`READINESS_GATE`].
 pub(super) fn has_gate(pod: &Pod) -> bool {
-    gates(pod).any(|gate| gate == GATE)
+    gates(pod).any(|gate| gate == READINESS_GATE)
 }
 
 pub(super) fn is_true(pod: &Pod, kind: &str) -> bool {

@@ -21,7 +21,7 @@ pub(crate) fn pod_with(changes: Value) -> Pod {
         },
         "spec": {
             "nodeName": "node",
-            "readinessGates": [{ "conditionType": GATE }],
+            "readinessGates": [{ "conditionType": READINESS_GATE }],
             "containers": [{
                 "name": "app",
                 "ports": [{ "containerPort": 8080 }, { "containerPort": 53, "protocol": "UDP" }],
@@ -30,7 +30,7 @@ pub(crate) fn pod_with(changes: Value) -> Pod {
         },
         "status": {
             "podIP": "10.0.0.7",
-            "conditions": [met("ContainersReady"), met("Ready"), met(GATE)],
+            "conditions": [met("ContainersReady"), met("Ready"), met(READINESS_GATE)],
         },
     });
     merge(&mut pod, changes);
@@ -57,7 +57,7 @@ fn unmet(kind: &str, reason: Option<&str>, since: i64) -> Value {
 }
 
 fn source_instance(changes: Value, now: i64) -> SourceInstance {
-    let running = Summary::from_pod(&pod_with(changes)).running;
+    let running = PodSummary::from_pod(&pod_with(changes)).running;
     running.unwrap().instance("west", time(now))
 }
 
@@ -70,7 +70,7 @@ fn status(conditions: &[Value]) -> InstanceStatus {
 }
 
 fn reasons(changes: Value) -> Vec<&'static str> {
-    let warnings = Summary::from_pod(&pod_with(changes)).warnings;
+    let warnings = PodSummary::from_pod(&pod_with(changes)).warnings;
     warnings.iter().map(|warning| warning.reason).collect()
 }
 
@@ -148,7 +148,8 @@ fn invalid_setting_gives_a_short_warning_and_no_new_instance() {
         ("annotations", "trimtab/protocol", "grpc"),
         ("annotations", "trimtab/serves-tls", "yes\n"),
     ] {
-        let summary = Summary::from_pod(&pod_with(json!({ "metadata": { kind: { key: value } } })));
+        let summary =
+            PodSummary::from_pod(&pod_with(json!({ "metadata": { kind: { key: value } } })));
         let keeps = summary
             .running
             .as_ref()
@@ -183,7 +184,7 @@ fn pod_without_address_or_after_its_end_is_no_instance() {
         json!({ "phase": "Succeeded" }),
         json!({ "phase": "Failed" }),
     ] {
-        let summary = Summary::from_pod(&pod_with(json!({ "status": status })));
+        let summary = PodSummary::from_pod(&pod_with(json!({ "status": status })));
         assert!(summary.running.is_none(), "{status}");
     }
 }
@@ -229,7 +230,10 @@ fn new_pod_is_never_suspect() {
     assert_eq!(status(&[containers, not_ready]), Starting);
     assert_eq!(status(&[met("ContainersReady"), waits()]), Ready);
     // The gate is open, and the kubelet has not seen that yet.
-    assert_eq!(status(&[met("ContainersReady"), waits(), met(GATE)]), Ready);
+    assert_eq!(
+        status(&[met("ContainersReady"), waits(), met(READINESS_GATE)]),
+        Ready
+    );
 }
 
 #[test]
@@ -237,11 +241,11 @@ fn gate_of_another_controller_keeps_the_instance_starting() {
     let with_conditions = |other: Value| {
         let waits = unmet("Ready", Some("ReadinessGatesNotReady"), 0);
         instance(json!({
-            "spec": { "readinessGates": [{ "conditionType": GATE }, { "conditionType": "lb" }] },
+            "spec": { "readinessGates": [{ "conditionType": READINESS_GATE }, { "conditionType": "lb" }] },
             "status": { "conditions": [met("ContainersReady"), waits, other] },
         }))
     };
-    assert_eq!(with_conditions(met(GATE)).status(), Starting);
+    assert_eq!(with_conditions(met(READINESS_GATE)).status(), Starting);
     assert_eq!(with_conditions(met("lb")).status(), Ready);
 }
 
@@ -254,7 +258,10 @@ fn pod_that_is_being_deleted_is_draining() {
 #[test]
 fn pod_of_a_lost_node_is_suspect_until_a_new_kubelet_had_time_to_probe_it() {
     let lost = unmet("Ready", None, 100);
-    assert_eq!(status(&[met("ContainersReady"), lost, met(GATE)]), Suspect);
+    assert_eq!(
+        status(&[met("ContainersReady"), lost, met(READINESS_GATE)]),
+        Suspect
+    );
 
     let status_at = |now, started, ready_until| {
         let reason = Some("ContainersNotReady");
@@ -262,7 +269,7 @@ fn pod_of_a_lost_node_is_suspect_until_a_new_kubelet_had_time_to_probe_it() {
             "conditions": [
                 unmet("ContainersReady", reason, 200),
                 unmet("Ready", reason, ready_until),
-                met(GATE),
+                met(READINESS_GATE),
             ],
             "containerStatuses": [{ "state": { "running": { "startedAt": time(started) } } }],
         } });
@@ -318,7 +325,7 @@ fn port_of_a_sidecar_is_not_guessed_and_a_job_is_no_instance() {
     );
     let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "migrate", "uid": "1" });
     let job = pod_with(json!({ "metadata": { "ownerReferences": [owner] } }));
-    assert!(Summary::from_pod(&job).running.is_none());
+    assert!(PodSummary::from_pod(&job).running.is_none());
 }
 
 #[test]

@@ -5,14 +5,14 @@ use trimtab_proto::v1::{Instance, RejectedInstance, SourceInstance};
 
 use super::*;
 use crate::inventory::Member;
-use crate::known::tests::route_of;
+use crate::route_cache::tests::known_service;
 
 const CLUSTER: u64 = 2;
 
 /// A session, and its inputs.
 struct Stream {
     session: Session,
-    known: Known,
+    route_cache: RouteCache,
     sets: Sets,
     now: Instant,
 }
@@ -22,7 +22,7 @@ impl Stream {
         let with_set = |service: &&str| (service.to_string(), set(&[("a", Ready)]));
         let mut stream = Self {
             session: Session::default(),
-            known: Known::default(),
+            route_cache: RouteCache::default(),
             sets: Ok(Snapshot {
                 services: services.iter().map(with_set).collect(),
                 namespaces: BTreeMap::new(),
@@ -35,7 +35,8 @@ impl Stream {
     }
 
     fn send(&mut self) -> Vec<Request> {
-        self.session.requests(&self.sets, &self.known, self.now)
+        self.session
+            .requests(&self.sets, &self.route_cache, self.now)
     }
 
     fn requests(&mut self) -> Vec<String> {
@@ -43,7 +44,9 @@ impl Stream {
     }
 
     fn receive(&mut self, response: Response) -> Outcome {
-        let outcome = self.session.receive(response, &mut self.known, self.now);
+        let outcome = self
+            .session
+            .receive(response, &mut self.route_cache, self.now);
         outcome.unwrap()
     }
 
@@ -106,15 +109,15 @@ fn state(active: bool) -> Response {
     Response::State(SyncState { active, cluster_id })
 }
 
-fn result(service: &str, refused: &[&str]) -> Response {
-    let refuse = |id: &&str| RejectedInstance {
+fn result(service: &str, rejected: &[&str]) -> Response {
+    let reject = |id: &&str| RejectedInstance {
         instance_id: id.to_string(),
         reason: "no".to_owned(),
     };
     Response::Result(SyncResult {
         service: service.to_owned(),
         revision: 1,
-        rejected: refused.iter().map(refuse).collect(),
+        rejected: rejected.iter().map(reject).collect(),
     })
 }
 
@@ -175,7 +178,7 @@ fn gate_opens_only_for_a_pod_that_was_committed_as_ready() {
     let expected = Outcome::Committed {
         service: "cart".to_owned(),
         gates: vec![pod("a")],
-        refused: vec![(pod("c"), "no".to_owned())],
+        rejected: vec![(pod("c"), "no".to_owned())],
     };
     assert_eq!(stream.receive(result("cart", &["c"])), expected);
 }
@@ -183,8 +186,8 @@ fn gate_opens_only_for_a_pod_that_was_committed_as_ready() {
 #[test]
 fn refused_set_is_repeated_with_the_route_of_the_lost_cluster() {
     let mut stream = Stream::active(&["catalog"]);
-    stream.receive(Response::Known(route_of(1, 7)));
-    stream.receive(Response::Known(route_of(CLUSTER, 3)));
+    stream.receive(Response::Known(known_service(1, 7)));
+    stream.receive(Response::Known(known_service(CLUSTER, 3)));
     assert_eq!(stream.requests(), ["catalog known", "[catalog]"]);
     stream.receive(result("catalog", &["a"]));
     stream.receive(state(true));
@@ -197,7 +200,7 @@ fn refused_set_is_repeated_with_the_route_of_the_lost_cluster() {
 fn result_for_another_service_is_an_error() {
     let mut stream = Stream::active(&["cart"]);
     stream.send();
-    let (session, known) = (&mut stream.session, &mut stream.known);
-    let outcome = session.receive(result("shop", &[]), known, stream.now);
+    let (session, route_cache) = (&mut stream.session, &mut stream.route_cache);
+    let outcome = session.receive(result("shop", &[]), route_cache, stream.now);
     assert_eq!(outcome, Err(UnexpectedResponse));
 }

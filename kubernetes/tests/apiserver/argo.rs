@@ -2,62 +2,65 @@
 
 use serde_json::{Value, json};
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::Steering;
+use trimtab_admin::rollout::RolloutUpdate;
 use trimtab_proto::v1::RolloutAction;
 use trimtab_tests::eventually::wait_until;
 
 use crate::control_plane::ControlPlane;
+use crate::fixture::{Fixture, wait_for};
 use crate::pods::Pods;
-use crate::stage::{Stage, wait_for};
 
 const PLAN: &str = "--steps 50% --step-time 1s --bake 1s --if-no-data continue --teardown-after 1s";
 
 pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) {
-    let stage = Stage::new(plane, "argo", 1).await;
-    let mut sync = stage.start_sync_for_argo("without-crd");
+    let fixture = Fixture::new(plane, "argo", 1).await;
+    let mut sync = fixture.start_sync_for_argo("without-crd");
     for name in ["old-1", "old-2", "new-1", "new-2"] {
-        run(&stage.pods, name).await;
-        stage.pods.wait_for_gate(name).await;
+        run(&fixture.pods, name).await;
+        fixture.pods.wait_for_gate(name).await;
     }
-    stage
+    fixture
         .wait_for_log("without-crd", "cannot watch the Rollouts")
         .await;
     install_crd(plane);
-    let wait_for_status = async |what: &str, is: fn(&Value) -> bool| {
+    let wait_for_status = async |description: &str, predicate: fn(&Value) -> bool| {
         let read = async || {
             serde_json::from_str(
                 &plane.kubectl("get rollout catalog -n argo -o jsonpath={.status}"),
             )
             .expect("JSON")
         };
-        wait_for(what, read, is).await;
+        wait_for(description, read, predicate).await;
     };
 
     // Another namespace has a Rollout with the same service and the same hashes.
-    run(&stage.other_pods, "new-1").await;
+    run(&fixture.other_pods, "new-1").await;
     annotate(plane, "argo-other", PLAN);
     pause(plane, "argo-other", ["new", "new"], 0);
-    stage
+    fixture
         .other_pods
         .wait_for_event("has instances in deploying/argo")
         .await;
 
     annotate(plane, "argo", "--check reboot");
     pause(plane, "argo", ["old", "new"], 1);
-    stage.pods.wait_for_event("InvalidPlan").await;
+    fixture.pods.wait_for_event("InvalidPlan").await;
     annotate(plane, "argo", "--steps 10%");
-    stage.pods.wait_for_event("new gets 10% of the calls").await;
+    fixture
+        .pods
+        .wait_for_event("new gets 10% of the calls")
+        .await;
     sync.kill();
-    let (operator, options) = (stage.registry.operator(), ChangeOptions::default());
-    let steer = async |action| {
+    let (operator, options) = (fixture.registry.operator(), ChangeOptions::default());
+    let update = async |action| {
         operator
-            .update_rollout(&Steering::new("catalog", action), &options)
+            .update_rollout(&RolloutUpdate::new("catalog", action), &options)
             .await
     };
-    steer(RolloutAction::Abort).await.expect("aborted");
-    let _sync = stage.start_sync_for_argo("second");
+    update(RolloutAction::Abort).await.expect("aborted");
+    let _sync = fixture.start_sync_for_argo("second");
     wait_for_status("the abort", |status| status["abort"] == true).await;
-    stage
+    fixture
         .pods
         .wait_for_event("Warning RolledBack: new gets no calls")
         .await;
@@ -65,25 +68,25 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
     // A retry, during which both releases are scaled down.
     annotate(plane, "argo", &format!("{PLAN} --pause-at 50%"));
     pause(plane, "argo", ["old", "new"], 2);
-    stage
+    fixture
         .pods
         .wait_for_event("trimtab rollout resume catalog new")
         .await;
     for name in ["old-2", "new-2"] {
-        stage.pods.delete(name, 0).await;
+        fixture.pods.delete(name, 0).await;
     }
-    stage
+    fixture
         .wait_for_instances("catalog", &["new-1 Ready", "old-1 Ready"])
         .await;
-    steer(RolloutAction::Resume).await.expect("resumed");
+    update(RolloutAction::Resume).await.expect("resumed");
     wait_for_status("the resume", |status| status["pauseConditions"].is_null()).await;
-    stage
+    fixture
         .wait_for_instances("catalog", &["new-1 Ready", "old-1 Draining"])
         .await;
 
     // A revert, while the torn-down Pods still run.
     pause(plane, "argo", ["new", "old"], 3);
-    stage.pods.wait_for_event("old is paused at 50%").await;
+    fixture.pods.wait_for_event("old is paused at 50%").await;
     assert_eq!(
         operator
             .list_rollouts(None)

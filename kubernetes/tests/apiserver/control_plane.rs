@@ -25,12 +25,12 @@ pub(crate) struct ControlPlane {
     /// For logs and kubeconfig files.
     pub(crate) directory: PathBuf,
     /// The chart's RBAC objects.
-    rights: String,
+    rbac: String,
     processes: [Process; 2],
     certificates: Certificates,
 }
 
-fn program(name: &str) -> PathBuf {
+fn binary_path(name: &str) -> PathBuf {
     let path = Path::new(ROOT).join("target/kubernetes/bin").join(name);
     assert!(path.exists(), "there is no {path:?}. Run .ci/install");
     path
@@ -44,7 +44,7 @@ impl ControlPlane {
         let tokens = format!("{ADMIN_TOKEN},admin,admin,system:masters");
         fs::write(directory.join("tokens"), tokens).expect("written");
         let certificates = Certificates::default();
-        let tls = certificates.of("service/apiserver");
+        let tls = certificates.dir_for("service/apiserver");
         let tls = tls.display();
         let [address, clients, peers] = [(); 3].map(|()| unused_address());
         let etcd = [
@@ -73,19 +73,19 @@ impl ControlPlane {
             "--disable-admission-plugins=ServiceAccount".to_owned(),
         ];
         let start = |name: &str, arguments: &[String]| {
-            let mut command = command(program(name));
+            let mut command = command(binary_path(name));
             command.args(arguments).current_dir(directory);
             Process::start(name, command, directory, drop)
         };
         let mut plane = Self {
             address,
             directory: directory.to_owned(),
-            rights: String::new(),
+            rbac: String::new(),
             processes: [start("etcd", &etcd), start("kube-apiserver", &apiserver)],
             certificates,
         };
         plane.write_kubeconfig("admin", address, None);
-        plane.rights = plane.render_rights();
+        plane.rbac = plane.render_rbac();
         let is_ready = || {
             let ended = plane.processes.iter_mut().find_map(Process::status);
             assert_eq!(ended, None, "a program has ended; logs: {directory:?}");
@@ -99,7 +99,7 @@ impl ControlPlane {
         plane
     }
 
-    fn render_rights(&self) -> String {
+    fn render_rbac(&self) -> String {
         let arguments = format!(
             "template trimtab --namespace {NAMESPACE} --kube-version 1.34.0 \
              --set sync.namespaces={{{NAMESPACE},{NAMESPACE}-other}} \
@@ -126,7 +126,7 @@ impl ControlPlane {
             "clusters": [{ "name": "test", "cluster": {
                 "server": format!("https://{server}"),
                 "tls-server-name": "localhost",
-                "certificate-authority": self.certificates.of("service/apiserver").join("ca.crt"),
+                "certificate-authority": self.certificates.dir_for("service/apiserver").join("ca.crt"),
             } }],
         });
         let path = self.directory.join(format!("{name}.kubeconfig"));
@@ -143,8 +143,8 @@ impl ControlPlane {
     }
 
     /// Gives the sync the chart's rights in `NAMESPACE` and `NAMESPACE-other`.
-    pub(crate) fn grant_rights(&self, namespace: &str) {
-        self.apply(&self.rights.replace(NAMESPACE, namespace));
+    pub(crate) fn grant_permissions(&self, namespace: &str) {
+        self.apply(&self.rbac.replace(NAMESPACE, namespace));
     }
 
     pub(crate) fn apply(&self, manifests: &str) {
@@ -160,7 +160,7 @@ impl ControlPlane {
     }
 
     fn tool(&self, name: &str, arguments: &str) -> Command {
-        let mut command = command(program(name));
+        let mut command = command(binary_path(name));
         command.args(arguments.split(' '));
         command.env("KUBECONFIG", self.directory.join("admin.kubeconfig"));
         // For the caches.

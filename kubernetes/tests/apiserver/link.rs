@@ -11,7 +11,7 @@ use trimtab_tests::address::unused_address;
 pub(crate) enum State {
     Open,
     /// Closes all connections.
-    Cut,
+    Partitioned,
     /// Keeps connections, and passes no byte.
     Hanging,
 }
@@ -28,7 +28,7 @@ impl Link {
         let (state, receiver) = watch::channel(State::Open);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(pass(client, target, receiver.clone()));
+                tokio::spawn(forward(client, target, receiver.clone()));
             }
         });
         Self { address, state }
@@ -39,7 +39,7 @@ impl Link {
     }
 }
 
-async fn pass(mut client: TcpStream, target: SocketAddr, mut state: watch::Receiver<State>) {
+async fn forward(mut client: TcpStream, target: SocketAddr, mut state: watch::Receiver<State>) {
     let mut server = TcpStream::connect(target).await.expect("the apiserver");
     tokio::select! {
         biased;

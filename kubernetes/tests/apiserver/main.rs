@@ -15,11 +15,11 @@
 mod argo;
 mod control_plane;
 mod failures;
+mod fixture;
 mod link;
-mod mistakes;
+mod misconfiguration;
 mod pods;
 mod registration;
-mod stage;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -50,10 +50,10 @@ const SCENARIOS: &[(&str, Scenario)] = scenarios![
     failures::gate_waits_for_a_quorum_of_the_registry,
     failures::apiserver_that_is_away_or_hangs_removes_nothing,
     failures::revoked_rights_stop_only_their_namespace,
-    mistakes::shorter_list_of_namespaces_removes_nothing,
-    mistakes::wrong_annotation_keeps_the_last_settings,
-    mistakes::service_of_two_groups_and_rolling_update_are_named,
-    mistakes::torn_down_group_returns_and_crash_loop_is_named,
+    misconfiguration::shorter_list_of_namespaces_removes_nothing,
+    misconfiguration::wrong_annotation_keeps_the_last_settings,
+    misconfiguration::service_of_two_groups_and_rolling_update_are_named,
+    misconfiguration::torn_down_group_returns_and_crash_loop_is_named,
     failures::dark_group_stays_dark_in_an_empty_registry,
 ];
 

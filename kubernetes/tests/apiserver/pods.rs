@@ -8,9 +8,9 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::{Value, from_value, json};
 
-use crate::stage::wait_for;
+use crate::fixture::wait_for;
 
-const GATE: &str = "trimtab/registered";
+const READINESS_GATE: &str = "trimtab/registered";
 
 /// The Pods of one namespace. They run on the Node with the name of the namespace.
 pub(crate) struct Pods {
@@ -47,7 +47,7 @@ impl Pods {
             },
             "spec": {
                 "nodeName": self.namespace,
-                "readinessGates": [{ "conditionType": GATE }],
+                "readinessGates": [{ "conditionType": READINESS_GATE }],
                 "containers": [{
                     "name": "app", "image": "app", "ports": [{ "containerPort": 1 }],
                     "lifecycle": { "preStop": { "sleep": { "seconds": 5 } } },
@@ -101,7 +101,7 @@ impl Pods {
         let status = self.api.get(name).await.expect("the Pod").status;
         let conditions = status.and_then(|status| status.conditions);
         let mut conditions = conditions.into_iter().flatten();
-        conditions.any(|condition| condition.type_ == GATE && condition.status == "True")
+        conditions.any(|condition| condition.type_ == READINESS_GATE && condition.status == "True")
     }
 
     pub(crate) async fn wait_for_gate(&self, name: &str) {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use trimtab_proto::v1::{AllowSourceRequest, ChangeOptions, InstanceOrigin};
 
 use crate::control_plane::ControlPlane;
-use crate::stage::{SOURCE, Stage, wait_for};
+use crate::fixture::{Fixture, SOURCE, wait_for};
 
 /// Creates a Node in the zone `west`.
 pub(crate) async fn create_node(plane: &ControlPlane, name: &str) {
@@ -20,11 +20,11 @@ pub(crate) async fn create_node(plane: &ControlPlane, name: &str) {
 }
 
 pub(crate) async fn instance_follows_the_life_of_its_pod(plane: &ControlPlane) {
-    let stage = Stage::new(plane, "life", 1).await;
-    let pods = &stage.pods;
+    let fixture = Fixture::new(plane, "life", 1).await;
+    let pods = &fixture.pods;
     create_node(plane, "life").await;
-    let sync = stage.start_sync("sync");
-    let expect = async |instances: &[&str]| stage.wait_for_instances("catalog", instances).await;
+    let sync = fixture.start_sync("sync");
+    let expect = async |instances: &[&str]| fixture.wait_for_instances("catalog", instances).await;
 
     pods.create(pods.manifest("a", "catalog", "v1"), false)
         .await;
@@ -61,29 +61,32 @@ pub(crate) async fn instance_follows_the_life_of_its_pod(plane: &ControlPlane) {
 }
 
 pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane: &ControlPlane) {
-    let stage = Stage::new(plane, "events", 1).await;
-    let (pods, others) = (&stage.pods, &stage.other_pods);
-    let _syncs = ["first", "second"].map(|host| stage.start_sync(host));
+    let fixture = Fixture::new(plane, "events", 1).await;
+    let (pods, others) = (&fixture.pods, &fixture.other_pods);
+    let _syncs = ["first", "second"].map(|host| fixture.start_sync(host));
     pods.run("invalid", "Catalog", "v1").await;
     let mut bare = pods.manifest("bare", "catalog", "v1");
     bare["spec"]["readinessGates"] = Value::Null;
     bare["spec"]["containers"][0]["lifecycle"] = Value::Null;
     pods.create(bare, true).await;
-    stage.wait_for_instances("catalog", &["bare Ready"]).await;
+    fixture.wait_for_instances("catalog", &["bare Ready"]).await;
 
     others.run("thief", "catalog", "v1").await;
-    let refusals = wait_for(
+    let rejections = wait_for(
         "an Event",
         async || others.events().await,
         |e| !e.is_empty(),
     )
     .await;
-    assert!(refusals[0].starts_with("thief Warning RegistrationRejected: Not registered: "));
-    assert!(refusals[0].contains("trimtab source allow"), "{refusals:?}");
+    assert!(rejections[0].starts_with("thief Warning RegistrationRejected: Not registered: "));
+    assert!(
+        rejections[0].contains("trimtab source allow"),
+        "{rejections:?}"
+    );
     pods.run("good", "catalog", "v1").await;
     pods.wait_for_gate("good").await;
     let mut instances = vec!["bare Ready", "good Ready"];
-    stage.wait_for_instances("catalog", &instances).await;
+    fixture.wait_for_instances("catalog", &instances).await;
     assert!(!others.is_gate_open("thief").await);
 
     let allow = AllowSourceRequest {
@@ -93,13 +96,13 @@ pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane
         deny: false,
         options: Some(ChangeOptions::default()),
     };
-    let allowed = stage.sources().await.allow_source(allow).await;
+    let allowed = fixture.sources().await.allow_source(allow).await;
     allowed.expect("allowed");
     others.wait_for_gate("thief").await;
     instances.push("thief Ready");
-    stage.wait_for_instances("catalog", &instances).await;
+    fixture.wait_for_instances("catalog", &instances).await;
 
-    assert_eq!(others.events().await, refusals);
+    assert_eq!(others.events().await, rejections);
     let events = wait_for("Events", async || pods.events().await, |e| e.len() >= 3).await;
     let titles = Vec::from_iter(events.iter().filter_map(|event| event.split(':').next()));
     let expected = [
@@ -112,9 +115,9 @@ pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane
 }
 
 pub(crate) async fn pod_with_extreme_fields_stops_nothing(plane: &ControlPlane) {
-    let stage = Stage::new(plane, "extreme", 1).await;
-    let pods = &stage.pods;
-    let mut sync = stage.start_sync("watches");
+    let fixture = Fixture::new(plane, "extreme", 1).await;
+    let pods = &fixture.pods;
+    let mut sync = fixture.start_sync("watches");
     pods.create(pods.manifest("odd", "catalog", "v1"), false)
         .await;
     pods.run("plain", "catalog", "v1").await;
@@ -133,17 +136,17 @@ pub(crate) async fn pod_with_extreme_fields_stops_nothing(plane: &ControlPlane) 
     patch(format!("--type=json --patch={fields}"));
     patch(format!("--subresource=status --patch={status}"));
     let opened = "opened the readiness gate pod=extreme/odd";
-    stage.wait_for_log("watches", opened).await;
+    fixture.wait_for_log("watches", opened).await;
 
     sync.kill();
-    let _sync = stage.start_sync("lists");
+    let _sync = fixture.start_sync("lists");
     pods.delete("plain", 0).await;
-    stage.wait_for_instances("catalog", &["odd Ready"]).await;
+    fixture.wait_for_instances("catalog", &["odd Ready"]).await;
 }
 
 pub(crate) async fn rights_to_watch_are_enough_to_register(plane: &ControlPlane) {
-    let stage = Stage::without_rights(plane, "few", 1).await;
-    let pods = &stage.pods;
+    let fixture = Fixture::without_permissions(plane, "few", 1).await;
+    let pods = &fixture.pods;
     create_node(plane, "few").await;
     for namespace in ["few", "few-other"] {
         plane.kubectl(&format!(
@@ -155,7 +158,7 @@ pub(crate) async fn rights_to_watch_are_enough_to_register(plane: &ControlPlane)
         ));
     }
 
-    let _sync = stage.start_sync("sync");
+    let _sync = fixture.start_sync("sync");
     pods.run("invalid", "Catalog", "v1").await;
     pods.run("a", "catalog", "v1").await;
     for failure in [
@@ -163,15 +166,15 @@ pub(crate) async fn rights_to_watch_are_enough_to_register(plane: &ControlPlane)
         "open the readiness gate",
         "create the Event",
     ] {
-        stage
+        fixture
             .wait_for_log("sync", &format!("cannot {failure}"))
             .await;
     }
     pods.run("b", "catalog", "v1").await;
     let both = ["a Ready", "b Ready"];
-    stage.wait_for_instances("catalog", &both).await;
+    fixture.wait_for_instances("catalog", &both).await;
 
-    plane.grant_rights("few");
+    plane.grant_permissions("few");
     pods.wait_for_gate("a").await;
     wait_for("an Event", async || pods.events().await, |e| e.len() == 1).await;
 }

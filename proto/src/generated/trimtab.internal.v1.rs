@@ -494,7 +494,7 @@ pub struct IdentifyResponse {
     #[prost(fixed64, tag = "4")]
     pub cluster_id: u64,
     #[prost(uint64, repeated, tag = "5")]
-    pub founders: ::prost::alloc::vec::Vec<u64>,
+    pub initial_members: ::prost::alloc::vec::Vec<u64>,
     #[prost(fixed64, tag = "6")]
     pub known_disk: u64,
     #[prost(bool, tag = "7")]

@@ -42,7 +42,7 @@ pub enum Outcome {
     /// No complete response, or one that blames the server. Also 429 and RESOURCE_EXHAUSTED.
     Failure,
     /// The caller gave up after a usual wait.
-    Cancelled,
+    Canceled,
 }
 
 impl Status {
@@ -63,7 +63,7 @@ impl Status {
     /// No instance accepted the call.
     pub const NO_INSTANCE: Status = Status(604);
     /// The caller gave up before the response headers.
-    pub const CANCELLED: Status = Status(605);
+    pub const CANCELED: Status = Status(605);
     /// A WebSocket, or a response that the caller did not read to its end. It is a success.
     pub const STREAM_CLOSED: Status = Status(606);
 
@@ -106,7 +106,7 @@ impl Status {
         };
         (0..)
             .zip(GRPC_NAMES)
-            .find_map(|(code, name)| letters(name).eq(letters(label)).then_some(Status(code)))
+            .find_map(|(code, name)| normalize(name).eq(normalize(label)).then_some(Status(code)))
     }
 
     /// Reads `status` of a [`RequestCount`](crate::v1::RequestCount). An unknown number is a failure.
@@ -128,7 +128,7 @@ impl Status {
     pub fn outcome(self) -> Outcome {
         match self.0 {
             0 | 304 | 606 => Outcome::Success,
-            605 => Outcome::Cancelled,
+            605 => Outcome::Canceled,
             // The gRPC statuses are UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL,
             // UNAVAILABLE and DATA_LOSS.
             2 | 4 | 8 | 13..=15 | 429 | 500.. => Outcome::Failure,
@@ -139,9 +139,9 @@ impl Status {
 
     /// The status that stands for all of its class. Successes stay apart.
     #[must_use]
-    pub fn general(self) -> Status {
+    pub fn class(self) -> Status {
         match self.outcome() {
-            Outcome::Success | Outcome::Cancelled => self,
+            Outcome::Success | Outcome::Canceled => self,
             Outcome::Redirect => Status::REDIRECT,
             Outcome::ClientError => Status::CLIENT_ERROR,
             Outcome::Failure => Status::ERROR,
@@ -161,7 +161,7 @@ impl Status {
 }
 
 /// The letters of a name in upper case, so that `NotFound` equals `NOT_FOUND`.
-fn letters(name: &str) -> impl Iterator<Item = u8> {
+fn normalize(name: &str) -> impl Iterator<Item = u8> {
     name.bytes()
         .filter(|byte| *byte != b'_')
         .map(|byte| byte.to_ascii_uppercase())
@@ -175,7 +175,7 @@ impl fmt::Display for Status {
             Status::BROKEN => "broken response",
             Status::TIMEOUT => "timeout",
             Status::NO_INSTANCE => "no instance",
-            Status::CANCELLED => "cancelled",
+            Status::CANCELED => "cancelled",
             Status::STREAM_CLOSED => "stream closed",
             Status(code @ ..=16) => GRPC_NAMES[usize::from(code)],
             Status(code) if code % 100 == 99 => return write!(f, "{}xx", code / 100),
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!((all.len(), names.len()), (59, 59));
         for status in all {
             assert_eq!(Status::from_number(status.number()), status);
-            assert_eq!(status.general().outcome(), status.outcome());
+            assert_eq!(status.class().outcome(), status.outcome());
         }
     }
 }

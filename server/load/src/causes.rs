@@ -17,7 +17,7 @@ use trimtab_registry::state::Registry;
 const RECENT_MS: u64 = 600_000;
 
 /// A dependency explains failures only if it can account for one in so many of them.
-const FAILURES_FOR_ONE: u64 = 2;
+const ERROR_RATIO_MAX: u64 = 2;
 
 /// The longest chain that is followed. It bounds the work when a whole system fails.
 const CHAIN_MAX: usize = 32;
@@ -27,11 +27,11 @@ const CHAIN_MAX: usize = 32;
 pub struct FailedRequests(BTreeMap<ServiceName, BTreeMap<ServiceName, u64>>);
 
 /// The services that have an alarm about their calls or their instances.
-pub type Troubled = BTreeMap<ServiceName, Trouble>;
+pub type AlarmsByService = BTreeMap<ServiceName, AlarmSummary>;
 
 /// What the alarms of one service say.
 #[derive(Clone, Copy, Debug)]
-pub struct Trouble {
+pub struct AlarmSummary {
     /// The start of the service's first such alarm, by the wall clock.
     pub since_ms: u64,
     /// The failed requests of the service in the last 10 seconds.
@@ -77,7 +77,7 @@ impl FailedRequests {
 
     /// Whether calls from or to this service have failed.
     pub fn involves(&self, service: &ServiceName) -> bool {
-        self.0.contains_key(service) || self.0.values().any(|called| called.contains_key(service))
+        self.0.contains_key(service) || self.0.values().any(|callee| callee.contains_key(service))
     }
 
     /// The deepest troubled dependency that explains the `errors` of `service`.
@@ -88,21 +88,21 @@ impl FailedRequests {
         &self,
         service: &ServiceName,
         errors: u64,
-        troubled: &Troubled,
+        alarms: &AlarmsByService,
     ) -> Option<LikelyCause> {
         let mut chain = vec![service];
-        let mut next = self.direct_cause(service, errors, troubled);
-        while let Some((dependency, trouble)) = next {
+        let mut next = self.direct_cause(service, errors, alarms);
+        while let Some((dependency, alarm)) = next {
             if let Some(position) = chain.iter().position(|name| *name == dependency) {
                 chain.truncate(position + 1);
                 break;
             }
 
             chain.push(dependency);
-            if trouble.has_own_cause || chain.len() > CHAIN_MAX {
+            if alarm.has_own_cause || chain.len() > CHAIN_MAX {
                 break;
             }
-            next = self.direct_cause(dependency, trouble.errors, troubled);
+            next = self.direct_cause(dependency, alarm.errors, alarms);
         }
 
         // The chain begins with `service` itself, which is not its own cause.
@@ -118,19 +118,19 @@ impl FailedRequests {
         &self,
         caller: &ServiceName,
         errors: u64,
-        troubled: &'a Troubled,
-    ) -> Option<(&'a ServiceName, &'a Trouble)> {
+        alarms: &'a AlarmsByService,
+    ) -> Option<(&'a ServiceName, &'a AlarmSummary)> {
         let (dependency, failed) = self
             .0
             .get(caller)?
             .iter()
-            .filter(|(dependency, _)| troubled.contains_key(*dependency))
+            .filter(|(dependency, _)| alarms.contains_key(*dependency))
             .max_by_key(|(_, failed)| **failed)?;
 
-        if errors == 0 || failed.saturating_mul(FAILURES_FOR_ONE) < errors {
+        if errors == 0 || failed.saturating_mul(ERROR_RATIO_MAX) < errors {
             return None;
         }
-        troubled.get_key_value(dependency)
+        alarms.get_key_value(dependency)
     }
 }
 
@@ -162,7 +162,7 @@ impl RecentChange {
             .other_changes()
             .filter(|change| change.kind == ChangeKind::RollingUpdate);
         let change = updates
-            .chain(service.last_change_of_weights())
+            .chain(service.last_weight_change())
             .max_by_key(|change| change.revision)?;
 
         let is_recent = change.at_ms.saturating_add(RECENT_MS) >= since_ms;
@@ -181,10 +181,14 @@ impl fmt::Display for RecentChange {
             seconds @ ..120 => format!("{seconds} s"),
             seconds => format!("{} min", seconds / 60),
         };
-        let what = match &change.subject {
+        let description = match &change.subject {
             Some(group) => format!("got new instances of {group}"),
             None => format!("changed to {}", shares(&change.after.weights)),
         };
-        write!(f, "{age} ago, {} {what}, in {change}", change.service)
+        write!(
+            f,
+            "{age} ago, {} {description}, in {change}",
+            change.service
+        )
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use trimtab_proto::internal::v1::{DependencyRequests, DependencyTotals};
-use trimtab_registry::name::{PartOf, ServiceName};
+use trimtab_registry::name::{CallerService, ServiceName};
 
 use crate::load::{LOAD_WINDOW, Load};
 use crate::rate::Rate;
@@ -14,7 +14,7 @@ use crate::rate::Rate;
 pub const DEPENDENCIES_MAX: usize = 30_000;
 
 /// A dependency without a report is forgotten after this time.
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const RETENTION: Duration = Duration::from_secs(600);
 
 /// The reports of this time share one entry of the window.
 const SLOT: Duration = Duration::from_millis(900);
@@ -29,7 +29,7 @@ const LATENCY_MICROS_MAX: u128 = 1 << 46;
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Source {
     /// The release that the caller says it is part of. `None` if the caller names no service.
-    pub release: Option<PartOf>,
+    pub release: Option<CallerService>,
     /// Whether the caller has proven that it is this release. Only then do its calls count in a
     /// rollout.
     pub is_verified: bool,
@@ -94,8 +94,8 @@ impl Requests {
     /// The calls since `earlier`, which are totals of the same entry. `None` if the entry has begun
     /// again at 0.
     pub(crate) fn since(self, earlier: Requests) -> Option<Requests> {
-        let growth = self.combine(earlier, u64::wrapping_sub);
-        (growth.requests.max(growth.errors) < u64::MAX / 2).then_some(growth)
+        let delta = self.combine(earlier, u64::wrapping_sub);
+        (delta.requests.max(delta.errors) < u64::MAX / 2).then_some(delta)
     }
 
     /// The mean latency of the successful calls. `None` if their callers report none.
@@ -161,7 +161,7 @@ impl Dependencies {
                 entry
                     .window
                     .back()
-                    .is_some_and(|(at, _)| *at + KEPT_FOR > now)
+                    .is_some_and(|(at, _)| *at + RETENTION > now)
             });
         }
 
@@ -187,10 +187,10 @@ impl Dependencies {
         for ((source, service), entry) in &self.entries {
             let release = source.release.as_ref();
             let recent = entry.recent(now);
-            let is_wanted = recent.errors > 0
+            let is_selected = recent.errors > 0
                 || all && recent.requests > 0
                 || release.is_some_and(|caller| callers.contains(&caller.service));
-            if !is_wanted {
+            if !is_selected {
                 continue;
             }
 

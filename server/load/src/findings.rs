@@ -20,19 +20,19 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
 use self::excess::Excess;
-use self::requests::{Requests, Scope};
-use crate::last_minutes::{LongWindows, Window};
+use self::requests::{RequestWindow, Scope};
 use crate::load::LOAD_WINDOW;
-use crate::rate::{FAILED_MIN, Fault};
+use crate::rate::{FAILURES_MIN, Fault};
+use crate::recent_history::{LongWindows, Window};
 use crate::service_load::ServiceLoad;
 use crate::threshold::Threshold;
 
 /// A long window raises a finding only if one of its faults is from this time.
-const NEW_FAULT_WITHIN: Duration = Duration::from_secs(60);
+const FAULT_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The rise of the failures with which they have begun at a switch. The ratio is lower than that of
 /// an alarm, because gRPC clients also report usual errors such as NOT_FOUND.
-const RISE_AT_SWITCH: Threshold = Threshold::new(1.5, 0.03);
+const SWITCH_INCREASE_THRESHOLD: Threshold = Threshold::new(1.5, 0.03);
 
 /// What is known about the calls of one service.
 #[derive(Clone, Copy, Debug)]
@@ -47,12 +47,12 @@ pub struct Evidence<'a> {
     /// of its groups are from different seconds.
     pub is_settled: bool,
     /// The findings about the service that have an alarm now.
-    pub raised: &'a [Raised],
+    pub firing: &'a [FiringAlarm],
 }
 
 /// A finding that has an alarm.
 #[derive(Clone, Debug)]
-pub struct Raised {
+pub struct FiringAlarm {
     /// The kind of the finding's subject.
     pub kind: Kind,
     /// The group that the finding is about. It is not read for [`Kind::ServiceHighErrorRate`].
@@ -116,7 +116,7 @@ impl Evidence<'_> {
     /// come before their effects.
     pub fn findings(&self) -> Vec<Finding> {
         let scope = self.with_outliers(Scope::in_use(self.view, self.recent));
-        let mut findings = self.look_back(&scope);
+        let mut findings = self.scan_windows(&scope);
         findings.sort_by_key(|finding| finding.subject.kind());
 
         // If one instance explains the failures, a drain is the advice, and not a rollback.
@@ -126,7 +126,7 @@ impl Evidence<'_> {
         for finding in &mut findings {
             if is_explained {
                 finding.only_release = None;
-            } else if finding.subject == Subject::Service && self.failures_began_at_switch(&scope) {
+            } else if finding.subject == Subject::Service && self.errors_started_at_switch(&scope) {
                 finding.suspect.clone_from(&finding.only_release);
             }
         }
@@ -135,7 +135,7 @@ impl Evidence<'_> {
 
     /// Whether the service has failed as it does now since the switch to its release, and far less
     /// before.
-    fn failures_began_at_switch(&self, scope: &Scope) -> bool {
+    fn errors_started_at_switch(&self, scope: &Scope) -> bool {
         let Some(around) = self.long.around_switch else {
             return false;
         };
@@ -149,11 +149,11 @@ impl Evidence<'_> {
         let now = iter::once(self.recent_requests(scope))
             .chain(long)
             .map(|requests| requests.service_rates().all)
-            .find(|rate| rate.faults >= FAILED_MIN);
+            .find(|rate| rate.faults >= FAILURES_MIN);
 
         now.is_some_and(|now| {
-            now.part() > RISE_AT_SWITCH.above(around.before.part())
-                && !now.is_clearly_above(around.after)
+            now.fraction() > SWITCH_INCREASE_THRESHOLD.above(around.before.fraction())
+                && !now.is_significantly_above(around.after)
         })
     }
 
@@ -165,11 +165,11 @@ impl Evidence<'_> {
         losing: Vec<GroupName>,
     ) -> Vec<Finding> {
         let scope = self.with_outliers(Scope {
-            judged: gaining,
+            evaluated: gaining,
             compared_with: Some(losing),
             outliers: BTreeSet::new(),
         });
-        self.look_back(&scope)
+        self.scan_windows(&scope)
     }
 
     /// Adds the outliers that any window proves, for any kind of fault.
@@ -181,8 +181,8 @@ impl Evidence<'_> {
             .map(|window| self.long_requests(&scope, window));
         let outliers = iter::once(self.recent_requests(&scope))
             .chain(long)
-            .flat_map(|requests| Fault::ALL.map(|fault| requests.diagnosis(fault)))
-            .flat_map(|diagnosis| diagnosis.outliers)
+            .flat_map(|requests| Fault::ALL.map(|fault| requests.outlier_analysis(fault)))
+            .flat_map(|outlier_analysis| outlier_analysis.outliers)
             .map(|outlier| outlier.id)
             .collect();
         Scope { outliers, ..scope }
@@ -191,23 +191,23 @@ impl Evidence<'_> {
     /// Collects the findings of the recent calls, then of the long windows, and last those that
     /// keep an alarm raised. The first finding about a subject is kept, so the shortest window
     /// wins.
-    fn look_back(&self, scope: &Scope) -> Vec<Finding> {
+    fn scan_windows(&self, scope: &Scope) -> Vec<Finding> {
         let mut findings = Vec::new();
         for finding in self.recent_requests(scope).findings() {
             add_if_new(&mut findings, finding);
         }
 
-        let about_service = self.long.all.iter().filter_map(|window| {
-            let finding = self.long_requests(scope, window).failure_of_service()?;
+        let service_findings = self.long.all.iter().filter_map(|window| {
+            let finding = self.long_requests(scope, window).service_error_finding()?;
             Some((window, finding))
         });
-        let about_releases = self.long.comparable().iter().flat_map(|window| {
+        let release_findings = self.long.comparable().iter().flat_map(|window| {
             let findings = self.long_requests(scope, window).comparisons();
             findings.into_iter().map(move |finding| (window, finding))
         });
-        for (window, finding) in about_releases.chain(about_service) {
+        for (window, finding) in release_findings.chain(service_findings) {
             if self.still_applies(scope, &finding.subject, window.length) {
-                let message = format!("{}{}", finding.message, in_the_last(window.length));
+                let message = format!("{}{}", finding.message, window_suffix(window.length));
                 add_if_new(
                     &mut findings,
                     Finding {
@@ -219,10 +219,10 @@ impl Evidence<'_> {
             }
         }
 
-        for raised in self.raised {
-            let mut subjects = raised.subjects().into_iter();
+        for firing in self.firing {
+            let mut subjects = firing.subjects().into_iter();
             if let Some(finding) =
-                subjects.find_map(|subject| self.unrecovered(scope, subject, raised.age))
+                subjects.find_map(|subject| self.unrecovered(scope, subject, firing.age))
             {
                 add_if_new(&mut findings, finding);
             }
@@ -232,14 +232,14 @@ impl Evidence<'_> {
 
     /// Whether the shorter windows agree with a finding of the window with this `length`.
     fn still_applies(&self, scope: &Scope, subject: &Subject, length: Duration) -> bool {
-        let is_raised = self.raised.iter().any(|raised| raised.is_about(subject));
+        let is_firing = self.firing.iter().any(|firing| firing.applies_to(subject));
 
         // A window without calls is below no threshold. Without this check, the faults of a
         // repaired incident would raise a new alarm as soon as the calls stop.
         let has_new_fault = self
             .excesses(scope, subject)
-            .any(|(window, excess)| window <= NEW_FAULT_WITHIN && excess.rate.faults > 0);
-        if !is_raised && !has_new_fault {
+            .any(|(window, excess)| window <= FAULT_AGE_MAX && excess.rate.faults > 0);
+        if !is_firing && !has_new_fault {
             return false;
         }
 
@@ -247,8 +247,8 @@ impl Evidence<'_> {
             .excesses(scope, subject)
             .take_while(|(shorter, _)| *shorter < length);
         shorter.all(|(_, excess)| {
-            if is_raised {
-                !excess.is_clearly_below()
+            if is_firing {
+                !excess.is_significantly_below()
             } else {
                 !excess.is_below()
             }
@@ -261,7 +261,7 @@ impl Evidence<'_> {
     fn unrecovered(&self, scope: &Scope, subject: Subject, age: Duration) -> Option<Finding> {
         if subject
             .group()
-            .is_some_and(|group| !scope.judged.contains(group))
+            .is_some_and(|group| !scope.evaluated.contains(group))
         {
             return None;
         }
@@ -269,7 +269,7 @@ impl Evidence<'_> {
         let window = self.long.all.last()?;
         let requests = self.long_requests(scope, window);
         let longest = requests.excess(&subject);
-        if longest.rate.faults < FAILED_MIN || longest.threshold.is_none() {
+        if longest.rate.faults < FAILURES_MIN || longest.threshold.is_none() {
             return None;
         }
 
@@ -284,7 +284,7 @@ impl Evidence<'_> {
                 threshold: excess.threshold.or(longest.threshold),
                 ..excess
             };
-            if excess.is_clearly_below() {
+            if excess.is_significantly_below() {
                 return None;
             }
             latest = Some((length, excess));
@@ -293,7 +293,7 @@ impl Evidence<'_> {
         let (length, excess) = latest
             .filter(|(_, excess)| excess.rate.faults > 0)
             .unwrap_or((window.length, longest));
-        Some(requests.unrecovered(subject, excess, &in_the_last(length)))
+        Some(requests.unrecovered(subject, excess, &window_suffix(length)))
     }
 
     /// The length of each window and the value of a subject in it, the shortest first.
@@ -315,8 +315,8 @@ impl Evidence<'_> {
             .map(|requests| (requests.length, requests.excess(subject)))
     }
 
-    fn recent_requests<'a>(&'a self, scope: &'a Scope) -> Requests<'a> {
-        Requests {
+    fn recent_requests<'a>(&'a self, scope: &'a Scope) -> RequestWindow<'a> {
+        RequestWindow {
             view: self.view,
             scope,
             service: self.recent,
@@ -325,12 +325,12 @@ impl Evidence<'_> {
             is_long: false,
             is_settled: self.is_settled,
             before_switch: self.long.before_switch.as_ref(),
-            alone: &self.long.alone,
+            solo: &self.long.solo,
         }
     }
 
-    fn long_requests<'a>(&'a self, scope: &'a Scope, window: &'a Window) -> Requests<'a> {
-        Requests {
+    fn long_requests<'a>(&'a self, scope: &'a Scope, window: &'a Window) -> RequestWindow<'a> {
+        RequestWindow {
             service: &window.load,
             loads: &window.load.groups,
             length: window.length,
@@ -352,7 +352,7 @@ fn add_if_new(findings: &mut Vec<Finding>, new: Finding) {
     }
 }
 
-fn in_the_last(length: Duration) -> String {
+fn window_suffix(length: Duration) -> String {
     match length.as_secs() {
         seconds @ ..120 => format!(", in the last {seconds} s"),
         seconds => format!(", in the last {} min", (seconds + 30) / 60),
@@ -384,10 +384,10 @@ impl Subject {
     }
 }
 
-// === impl Raised ===
+// === impl FiringAlarm ===
 
-impl Raised {
-    fn is_about(&self, subject: &Subject) -> bool {
+impl FiringAlarm {
+    fn applies_to(&self, subject: &Subject) -> bool {
         self.kind == subject.kind()
             && subject
                 .group()
@@ -402,7 +402,7 @@ impl Raised {
             (Kind::ServiceHighErrorRate, _) => vec![Subject::Service],
             (Kind::ReleaseHighErrorRate, Some(group)) => vec![
                 Subject::Faults(group.clone(), Fault::Failure),
-                Subject::Faults(group.clone(), Fault::NoSuccess),
+                Subject::Faults(group.clone(), Fault::Unsuccessful),
                 Subject::Successes(group),
             ],
             (Kind::ReleaseHighLatency, Some(group)) => vec![Subject::Latency(group)],

@@ -6,13 +6,13 @@ const TERMS_MAX: usize = 100_000;
 
 /// The one-sided probability that the first row has at least so many of the faults of both, if
 /// their true rates are equal. Each row has the calls with a fault, and those without one.
-pub(crate) fn chance(table: [[u64; 2]; 2]) -> f64 {
+pub(crate) fn p_value(table: [[u64; 2]; 2]) -> f64 {
     let [[a, b], [c, d]] = table.map(|row| row.map(|count| count as f64));
     // All probabilities are relative to that of the observed table, which is therefore 1. The
     // result is the weight of the tables that are at least as bad, divided by the weight of all
     // tables.
-    let as_bad = 1.0 + tail([a, d], [b, c]);
-    as_bad / (as_bad + tail([b, c], [a, d]))
+    let as_extreme = 1.0 + tail([a, d], [b, c]);
+    as_extreme / (as_extreme + tail([b, c], [a, d]))
 }
 
 /// The probability of all tables in which two cells are higher and two lower, relative to that of
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn critical_values_are_those_of_the_hypergeometric_distribution() {
         let is_worse = |rates: [(u64, u64); 2]| {
-            chance(rates.map(|(faults, requests)| [faults, requests - faults])) < 0.001
+            p_value(rates.map(|(faults, requests)| [faults, requests - faults])) < 0.001
         };
         // 1/924 and 1/1716; about 2^-9 and 2^-10.
         assert!(!is_worse([(6, 6), (0, 6)]) && is_worse([(7, 7), (0, 6)]));

@@ -7,13 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use trimtab_proto::screens::v1alpha1::{GroupRequests, LoadHistory, LoadPeriod};
 use trimtab_registry::name::GroupName;
 
-use crate::last_minutes::LastMinutes;
-use crate::load::{Called, Load};
+use crate::load::{Load, TargetGroup};
 use crate::poll::{Cursor, Poll};
 use crate::rate::Rate;
+use crate::recent_history::RecentHistory;
 use crate::summary::Summary;
 
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const RETENTION: Duration = Duration::from_secs(3_600);
 
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 
@@ -32,13 +32,13 @@ pub struct History {
     /// The periods, the oldest first.
     periods: VecDeque<Period>,
     /// The last minutes in more detail.
-    pub last_minutes: LastMinutes,
+    pub recent_history: RecentHistory,
 }
 
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Group {
     service: String,
-    called: Called,
+    target: TargetGroup,
 }
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl History {
     /// The time until the next poll.
     pub fn period(&self) -> Duration {
         let groups = u32::try_from(self.groups.len()).unwrap_or(u32::MAX);
-        PERIOD_MIN.max(KEPT_FOR * groups / ROWS_MAX)
+        PERIOD_MIN.max(RETENTION * groups / ROWS_MAX)
     }
 
     /// Adds a poll of all groups. `now_ms` is the wall clock.
@@ -83,24 +83,24 @@ impl History {
 
         let earlier_groups = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
-        self.last_minutes.expire(now_ms);
+        self.recent_history.expire(now_ms);
         for (service, requests) in services.into_iter().zip(&period.services) {
             let start_ms = self.polled_ms.unwrap_or(now_ms);
-            self.last_minutes.add(service, start_ms..now_ms, requests);
+            self.recent_history.add(service, start_ms..now_ms, requests);
 
-            let called_groups: BTreeSet<&Called> = requests
+            let target_groups: BTreeSet<&TargetGroup> = requests
                 .groups
                 .keys()
                 .chain(requests.by_name.keys())
                 .chain(requests.scraped.keys())
                 .collect();
-            for called in called_groups {
+            for target in target_groups {
                 let [load, by_name] = [&requests.groups, &requests.by_name]
-                    .map(|loads| loads.get(called).copied().unwrap_or_default());
+                    .map(|loads| loads.get(target).copied().unwrap_or_default());
 
                 let group = Group {
                     service: service.to_owned(),
-                    called: called.clone(),
+                    target: target.clone(),
                 };
                 let group = earlier_groups
                     .get(&group)
@@ -110,7 +110,7 @@ impl History {
 
                 let scraped = requests
                     .scraped
-                    .get(called)
+                    .get(target)
                     .filter(|scraped| scraped.requests > 0);
                 let row = Row::new(group, &load, scraped.unwrap_or(&load.merge(by_name)));
                 if row.requests > 0 || row.all_requests > 0 {
@@ -120,9 +120,9 @@ impl History {
         }
 
         // Periods of the future are dropped too, because the wall clock can be set back.
-        let kept_ms = now_ms.saturating_sub(KEPT_FOR.as_secs() * 1_000)..now_ms;
+        let retained_ms = now_ms.saturating_sub(RETENTION.as_secs() * 1_000)..now_ms;
         self.periods
-            .retain(|period| kept_ms.contains(&period.end_ms));
+            .retain(|period| retained_ms.contains(&period.end_ms));
 
         if let Some(start_ms) = self.polled_ms.replace(now_ms)
             && start_ms < now_ms
@@ -144,7 +144,7 @@ impl History {
         let periods = self
             .periods
             .iter()
-            .skip_while(|period| period.rows_of(service).next().is_none())
+            .skip_while(|period| period.rows_for(service).next().is_none())
             .take_while(|period| period.end_ms <= until_ms);
         for period in periods {
             let minute = minutes
@@ -152,9 +152,9 @@ impl History {
                 .or_default();
             minute.seconds += (period.end_ms - period.start_ms) as f64 / 1e3;
 
-            let is_wanted =
-                |row: &&Row| row.group.called.iter().all(|group| groups.contains(group));
-            for row in period.rows_of(service).filter(is_wanted) {
+            let is_selected =
+                |row: &&Row| row.group.target.iter().all(|group| groups.contains(group));
+            for row in period.rows_for(service).filter(is_selected) {
                 let requests = row.requests.into();
                 let faults = row.errors.into();
                 let mean =
@@ -174,13 +174,13 @@ impl History {
     }
 
     /// The periods of a service that end after `after_ms`.
-    pub fn of(&self, service: &str, after_ms: u64) -> LoadHistory {
+    pub fn for_service(&self, service: &str, after_ms: u64) -> LoadHistory {
         let timestamp = |ms| (UNIX_EPOCH + Duration::from_millis(ms)).into();
         let first = self
             .periods
             .partition_point(|period| period.end_ms <= after_ms);
         let periods = self.periods.range(first..).filter_map(|period| {
-            let groups: Vec<GroupRequests> = period.rows_of(service).map(Row::message).collect();
+            let groups: Vec<GroupRequests> = period.rows_for(service).map(Row::message).collect();
             let length = Duration::from_millis(period.end_ms - period.start_ms);
             (!groups.is_empty() || period.is_partial).then(|| LoadPeriod {
                 at: Some(timestamp(period.end_ms)),
@@ -201,7 +201,7 @@ impl History {
 }
 
 impl Period {
-    fn rows_of(&self, service: &str) -> impl Iterator<Item = &Row> {
+    fn rows_for(&self, service: &str) -> impl Iterator<Item = &Row> {
         let start = self
             .rows
             .partition_point(|row| row.group.service.as_str() < service);
@@ -212,11 +212,11 @@ impl Period {
 }
 
 impl Row {
-    fn new(group: Arc<Group>, load: &Load, shown: &Load) -> Row {
-        let rate = Rate::from_requests(shown);
+    fn new(group: Arc<Group>, load: &Load, display_load: &Load) -> Row {
+        let rate = Rate::from_requests(display_load);
         let narrow = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
         let micros = |share| {
-            let latency = shown.latencies.quantile(share);
+            let latency = display_load.latencies.quantile(share);
             latency.map_or(0, |latency| narrow(latency.as_micros()).max(1))
         };
         Row {
@@ -242,7 +242,7 @@ impl Row {
         GroupRequests {
             group: self
                 .group
-                .called
+                .target
                 .as_ref()
                 .map(ToString::to_string)
                 .unwrap_or_default(),
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     /// An answer in which each of the services had no calls before the window.
-    fn answer(process_id: u64, services: usize, requests: u64) -> Option<LoadResponse> {
+    fn response(process_id: u64, services: usize, requests: u64) -> Option<LoadResponse> {
         let totals = LoadTotals {
             group: "v1".to_owned(),
             totals: Some(RequestTotals {
@@ -283,11 +283,11 @@ mod tests {
         })
     }
 
-    fn poll<const N: usize>(answers: [Option<LoadResponse>; N]) -> Poll {
+    fn poll<const N: usize>(responses: [Option<LoadResponse>; N]) -> Poll {
         let mut poll = Poll::default();
         (1..)
-            .zip(answers)
-            .for_each(|(replica, answer)| poll.add(replica, answer));
+            .zip(responses)
+            .for_each(|(replica, response)| poll.add(replica, response));
         poll
     }
 
@@ -295,18 +295,18 @@ mod tests {
     fn calls_count_once_and_a_lost_replica_marks_its_periods() {
         let mut history = History::default();
         let polls = [
-            (answer(7, 1, 1_000), answer(8, 0, 0)),
-            (answer(7, 1, 1_010), answer(8, 1, 5)),
-            (answer(7, 1, 1_020), None),
-            (answer(7, 1, 1_030), answer(9, 1, 500)),
-            (answer(7, 1, 1_030), answer(9, 1, 500)),
-            (answer(7, 1, 1_040), answer(9, 1, 507)),
+            (response(7, 1, 1_000), response(8, 0, 0)),
+            (response(7, 1, 1_010), response(8, 1, 5)),
+            (response(7, 1, 1_020), None),
+            (response(7, 1, 1_030), response(9, 1, 500)),
+            (response(7, 1, 1_030), response(9, 1, 500)),
+            (response(7, 1, 1_040), response(9, 1, 507)),
         ];
         for (second, (own, other)) in (1..).zip(polls) {
             history.add(second * 1_000, &poll([own, other]));
         }
         let requests = |after_ms| -> Vec<(u32, bool)> {
-            let periods = history.of("s0", after_ms).periods.into_iter();
+            let periods = history.for_service("s0", after_ms).periods.into_iter();
             periods
                 .map(|period| (period.groups[0].requests, period.partial))
                 .collect()
@@ -323,12 +323,12 @@ mod tests {
         let mut history = History::default();
         assert_eq!(history.period(), PERIOD_MIN);
         for now_ms in [0, 1] {
-            history.add(now_ms, &poll([answer(7, 5_000, 1)]));
+            history.add(now_ms, &poll([response(7, 5_000, 1)]));
         }
         assert_eq!(history.period(), Duration::from_secs(18));
         for minute in 1..=120 {
-            history.add(minute * 60_000, &poll([answer(7, 1, 1 + minute)]));
+            history.add(minute * 60_000, &poll([response(7, 1, 1 + minute)]));
         }
-        assert_eq!(history.of("s0", 0).periods.len(), 61);
+        assert_eq!(history.for_service("s0", 0).periods.len(), 61);
     }
 }

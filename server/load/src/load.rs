@@ -17,7 +17,7 @@ pub const LOAD_WINDOW: Duration = Duration::from_secs(10);
 const TIME_IN_FLIGHT_MIN: Duration = Duration::from_secs(4);
 
 /// The called group; `None` if the calls found no instance.
-pub type Called = Option<GroupName>;
+pub type TargetGroup = Option<GroupName>;
 
 /// Calls to one group, as callers reported them.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -65,11 +65,11 @@ impl Load {
             }
         };
         Load {
-            requests: requests - count(Outcome::Cancelled),
+            requests: requests - count(Outcome::Canceled),
             errors: count(Outcome::Failure),
             client_errors: count(Outcome::ClientError),
             redirects: count(Outcome::Redirect),
-            cancelled: count(Outcome::Cancelled),
+            cancelled: count(Outcome::Canceled),
             ..Load::default()
         }
     }
@@ -85,7 +85,7 @@ impl Load {
         };
         Load {
             redirects: count(|row| row.status.outcome() == Outcome::Redirect).min(self.requests),
-            cancelled: count(|row| row.status == Status::CANCELLED),
+            cancelled: count(|row| row.status == Status::CANCELED),
             sticky_requests: count(|row| row.set.is_some()),
             ..self
         }
@@ -166,7 +166,7 @@ impl Load {
 }
 
 /// The group that a load report is about.
-pub fn called(group: &str) -> Result<Called, Invalid> {
+pub fn parse_target_group(group: &str) -> Result<TargetGroup, Invalid> {
     match group {
         "" => Ok(None),
         group => GroupName::parse(group).map(Some),

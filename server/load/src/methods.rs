@@ -21,7 +21,7 @@ const HALF_LIFE: Duration = Duration::from_secs(600);
 /// The scores of the chosen methods, and of some other names.
 #[derive(Debug, Default)]
 pub struct Methods {
-    chosen: BTreeMap<Method, u64>,
+    selected: BTreeMap<Method, u64>,
     candidates: BTreeMap<Method, u64>,
     halved_at: Duration,
 }
@@ -31,7 +31,11 @@ impl Methods {
     pub fn count(&mut self, now: Duration, report: &Table) -> bool {
         if now >= self.halved_at + HALF_LIFE {
             self.halved_at = now;
-            for score in self.chosen.values_mut().chain(self.candidates.values_mut()) {
+            for score in self
+                .selected
+                .values_mut()
+                .chain(self.candidates.values_mut())
+            {
                 *score /= 2;
             }
         }
@@ -42,7 +46,7 @@ impl Methods {
                 .iter()
                 .filter(|row| !row.status.is_unknown_method())
                 .sum();
-            match self.chosen.get_mut(method) {
+            match self.selected.get_mut(method) {
                 Some(score) => *score = score.saturating_add(served.requests),
                 None if served.requests > 0 => {
                     has_replaced |= self.propose(method, served.requests)
@@ -55,7 +59,7 @@ impl Methods {
 
     /// The name under which the calls of a method are stored.
     pub fn name<'a>(&self, method: &'a str) -> &'a str {
-        if self.chosen.contains_key(method) {
+        if self.selected.contains_key(method) {
             method
         } else {
             OTHER
@@ -69,17 +73,17 @@ impl Methods {
             .remove(method)
             .unwrap_or(0)
             .saturating_add(requests);
-        if self.chosen.len() < METHODS_MAX {
-            self.chosen.insert(method.clone(), score);
+        if self.selected.len() < METHODS_MAX {
+            self.selected.insert(method.clone(), score);
             return false;
         }
 
-        let weakest = self.chosen.iter().min_by_key(|(_, score)| **score);
+        let weakest = self.selected.iter().min_by_key(|(_, score)| **score);
         match weakest {
             Some((name, lowest)) if score / 2 > *lowest => {
                 let replaced = name.clone();
-                self.chosen.insert(method.clone(), score);
-                self.chosen.remove(&replaced);
+                self.selected.insert(method.clone(), score);
+                self.selected.remove(&replaced);
                 true
             }
             _ => {

@@ -3,13 +3,13 @@
 //! An instance is an *outlier* if it is among the worst tenth of its group, its rate of faults
 //! is far above that of the next worst instance, and the calls of all the others exclude chance.
 //! An instance without calls is not compared, because callers may have ejected it. An instance that
-//! had faults while it was [`alone`] is no outlier.
+//! had faults while it was [`solo`] is no outlier.
 //!
 //! One window of time can prove an outlier that another one cannot: a short window may have too
 //! few calls, and a long one includes the time in which the instance was healthy. So the faults of
 //! an outlier of any window count against its release in no window.
 
-pub(crate) mod alone;
+pub(crate) mod solo;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,17 +18,17 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
 use crate::load::Load;
-use crate::rate::{FAILED_MIN, FAULTS_ALARM, Fault, Rate};
+use crate::rate::{FAILURES_MIN, FAULT_ALARM_THRESHOLD, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
 /// Callers may not name the instances of successful calls. An instance without named calls can
 /// then be a healthy one, or an ejected one. Callers eject at most half of the instances by
 /// default, so another instance has had calls only if at least so many others are ready.
-const UNNAMED_OTHERS_MIN: usize = 2;
+const UNATTRIBUTED_PEERS_MIN: usize = 2;
 
 /// The outliers of a service, for one kind of fault.
 #[derive(Debug)]
-pub(crate) struct Diagnosis<'a> {
+pub(crate) struct OutlierAnalysis<'a> {
     /// The kind of fault.
     pub(crate) fault: Fault,
     /// The outliers of all groups that this window proves.
@@ -56,9 +56,9 @@ pub(crate) struct Outlier<'a> {
     /// The faults of the instance.
     pub(crate) faults: u64,
     /// The faults of all instances of the group.
-    pub(crate) faults_of_group: u64,
+    pub(crate) group_faults: u64,
     /// The probability that an instance which equals the others would look so bad, from 0 to 1.
-    pub(crate) chance: f64,
+    pub(crate) p_value: f64,
 }
 
 /// An instance among the worst tenth of its group.
@@ -72,34 +72,34 @@ struct Candidate {
 }
 
 impl Candidate {
-    fn stands_out(&self) -> bool {
-        self.rate.part() > FAULTS_ALARM.above(self.next_worst.part())
-            && self.rate.is_clearly_above(self.others)
+    fn is_outlier(&self) -> bool {
+        self.rate.fraction() > FAULT_ALARM_THRESHOLD.above(self.next_worst.fraction())
+            && self.rate.is_significantly_above(self.others)
     }
 
     /// The faults beyond those that the instance would have had at the rate of the others.
     fn extra_faults(&self) -> u64 {
-        let expected = (self.others.part() * self.rate.requests as f64) as u64;
+        let expected = (self.others.fraction() * self.rate.requests as f64) as u64;
         self.rate.faults.saturating_sub(expected)
     }
 }
 
-impl<'a> Diagnosis<'a> {
-    /// Finds the outliers. `was_alone` says whether an instance had faults in the time of `load`
-    /// while it was [`alone`]. `known` are the outliers of all windows.
+impl<'a> OutlierAnalysis<'a> {
+    /// Finds the outliers. `was_solo` says whether an instance had faults in the time of `load`
+    /// while it was [`solo`]. `known` are the outliers of all windows.
     pub(crate) fn new(
         view: &'a ServiceView,
         load: &'a ServiceLoad,
         fault: Fault,
-        was_alone: impl Fn(&InstanceId) -> bool,
+        was_solo: impl Fn(&InstanceId) -> bool,
         known: &BTreeSet<InstanceId>,
-    ) -> Diagnosis<'a> {
+    ) -> OutlierAnalysis<'a> {
         let mut outliers = Vec::new();
         let mut remainders = BTreeMap::new();
         for (group, reported) in &load.instances {
             let group_load = load.groups.get(&Some(group.clone()));
             let group_rate = group_load.map(|load| fault.rate(load)).unwrap_or_default();
-            if group_rate.faults < FAILED_MIN && known.is_empty() {
+            if group_rate.faults < FAILURES_MIN && known.is_empty() {
                 continue;
             }
 
@@ -108,7 +108,7 @@ impl<'a> Diagnosis<'a> {
                 .map(|(id, load)| (id.clone(), fault.rate(load)))
                 .collect();
             let instance_rate: Rate = rates.values().copied().sum();
-            let faults_of_group = instance_rate.faults.max(group_rate.faults);
+            let group_faults = instance_rate.faults.max(group_rate.faults);
             let instances: Vec<&Instance> = view
                 .instances
                 .iter()
@@ -117,12 +117,12 @@ impl<'a> Diagnosis<'a> {
                 .collect();
 
             for candidate in candidates(&rates, group_rate.requests, &instances) {
-                let is_outlier = group_rate.faults >= FAILED_MIN
-                    && candidate.stands_out()
-                    && !was_alone(&candidate.id);
+                let is_outlier = group_rate.faults >= FAILURES_MIN
+                    && candidate.is_outlier()
+                    && !was_solo(&candidate.id);
                 if is_outlier || known.contains(&candidate.id) {
                     let remainder = remainders.entry(group).or_insert(Remainder {
-                        faults: faults_of_group,
+                        faults: group_faults,
                         requests: candidate.others.requests,
                     });
                     remainder.faults = remainder.faults.saturating_sub(candidate.extra_faults());
@@ -132,14 +132,14 @@ impl<'a> Diagnosis<'a> {
                         group,
                         id: candidate.id,
                         faults: candidate.rate.faults,
-                        faults_of_group,
-                        chance: candidate.rate.chance_above(candidate.others),
+                        group_faults,
+                        p_value: candidate.rate.p_value_above(candidate.others),
                     });
                 }
             }
         }
 
-        Diagnosis {
+        OutlierAnalysis {
             fault,
             outliers,
             remainders,
@@ -163,36 +163,36 @@ impl<'a> Diagnosis<'a> {
 
     /// The rate with which a release can show that it is the better one. The calls of its outliers
     /// are no evidence for that, so the rate has at most as many calls as its other instances.
-    fn rate_as_better(&self, group: &GroupName, load: &Load) -> Rate {
+    fn comparison_rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.rate(group, load);
         let Some(remainder) = self.remainders.get(group) else {
             return rate;
         };
 
         let requests = rate.requests.min(remainder.requests);
-        let faults = (rate.part() * requests as f64).round() as u64;
+        let faults = (rate.fraction() * requests as f64).round() as u64;
         Rate { requests, faults }
     }
 
     /// The best of the `others` with clearly fewer faults than `group`, and its rate.
-    pub(crate) fn clearly_better<'l>(
+    pub(crate) fn significantly_better<'l>(
         &self,
         (group, load): (&GroupName, &Load),
         others: impl Iterator<Item = (&'l GroupName, &'l Load)>,
     ) -> Option<(&'l GroupName, Rate)> {
-        let rates = others.map(|(name, other)| (name, self.rate_as_better(name, other)));
-        self.rate(group, load).clearly_lower(rates)
+        let rates = others.map(|(name, other)| (name, self.comparison_rate(name, other)));
+        self.rate(group, load).significantly_lower(rates)
     }
 }
 
 /// The `requests` to a release whose instance is not named, if they are most of its successes. The
 /// reports of a group and of its instances can arrive at different times, so a few calls are often
 /// unnamed.
-fn unnamed_requests(named: Rate, requests: u64) -> f64 {
-    let unnamed = requests.saturating_sub(named.requests) as f64;
-    let successes = requests.saturating_sub(named.faults) as f64;
-    if unnamed > successes / 2.0 {
-        unnamed
+fn unattributed_requests(attributed: Rate, requests: u64) -> f64 {
+    let unattributed = requests.saturating_sub(attributed.requests) as f64;
+    let successes = requests.saturating_sub(attributed.faults) as f64;
+    if unattributed > successes / 2.0 {
+        unattributed
     } else {
         0.0
     }
@@ -220,14 +220,14 @@ fn candidates(
         }
     }
 
-    let unnamed = unnamed_requests(reported.values().copied().sum(), requests);
+    let unattributed = unattributed_requests(reported.values().copied().sum(), requests);
     let total: f64 = capacities.values().copied().map(f64::from).sum();
     let rates = capacities.into_iter().map(|(id, capacity)| {
-        let requests = (unnamed * f64::from(capacity) / total).round() as u64;
-        let named = reported.get(id).copied().unwrap_or_default();
+        let requests = (unattributed * f64::from(capacity) / total).round() as u64;
+        let attributed = reported.get(id).copied().unwrap_or_default();
         (
             id,
-            named.merge(Rate {
+            attributed.merge(Rate {
                 requests,
                 faults: 0,
             }),
@@ -235,8 +235,8 @@ fn candidates(
     });
     let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.requests > 0).collect();
     ranked.sort_by(|(_, a), (_, b)| {
-        b.part()
-            .total_cmp(&a.part())
+        b.fraction()
+            .total_cmp(&a.fraction())
             .then(b.requests.cmp(&a.requests))
     });
 
@@ -252,7 +252,9 @@ fn candidates(
     let ready_others = instances.iter().filter(|instance| {
         instance.status() == Status::Ready && worst.iter().all(|(id, _)| *id != instance.id())
     });
-    if unnamed > 0.0 && ready_others.take(UNNAMED_OTHERS_MIN).count() < UNNAMED_OTHERS_MIN {
+    if unattributed > 0.0
+        && ready_others.take(UNATTRIBUTED_PEERS_MIN).count() < UNATTRIBUTED_PEERS_MIN
+    {
         return Vec::new();
     }
 

@@ -8,7 +8,7 @@ use trimtab_proto::internal::v1::{
 
 use crate::causes::FailedRequests;
 use crate::dependencies::Requests;
-use crate::load::called;
+use crate::load::parse_target_group;
 use crate::samples::Samples;
 use crate::service_load::{ClusterLoad, ServiceLoad};
 use crate::table::Table;
@@ -77,15 +77,15 @@ pub struct Period {
 impl Poll {
     /// Adds the answer of a replica, or that it did not answer. A poll of many services has several
     /// answers of each replica. A replica counts only if one process gave all of them.
-    pub fn add(&mut self, replica: u64, answer: Option<LoadResponse>) {
-        let process = answer.as_ref().map(|answer| answer.process_id);
+    pub fn add(&mut self, replica: u64, response: Option<LoadResponse>) {
+        let process = response.as_ref().map(|response| response.process_id);
         let known = self.replicas.entry(replica).or_insert(process);
         if *known != process {
             *known = None;
         }
 
-        let answer = answer.unwrap_or_default();
-        for row in answer.dependencies {
+        let response = response.unwrap_or_default();
+        for row in response.dependencies {
             let key = DependencyRow {
                 replica,
                 caller_group: row.caller_group.clone(),
@@ -98,7 +98,7 @@ impl Poll {
                 .insert(key, row);
         }
 
-        for totals in answer.services {
+        for totals in response.services {
             self.services
                 .entry(totals.service.clone())
                 .or_default()
@@ -108,8 +108,8 @@ impl Poll {
 
     /// The rows of a service, each with its replica and whether its calls named their group.
     fn rows(&self, service: &str) -> impl Iterator<Item = (u64, bool, &LoadTotals)> {
-        let answers = self.services.get(service).into_iter().flatten();
-        answers.flat_map(|(replica, totals)| {
+        let responses = self.services.get(service).into_iter().flatten();
+        responses.flat_map(|(replica, totals)| {
             let by_weight = totals.by_weight.iter().map(|row| (*replica, false, row));
             by_weight.chain(totals.by_name.iter().map(|row| (*replica, true, row)))
         })
@@ -241,7 +241,7 @@ impl Cursor {
                 } else {
                     &mut by_weight
                 };
-                add_growth(sum, row, &current, before.totals.get(&key));
+                add_delta(sum, row, &current, before.totals.get(&key));
             } else {
                 *is_partial = true;
             }
@@ -268,8 +268,8 @@ impl Cursor {
             let key = (service.to_owned(), dependency.clone());
             let total = Requests::from_message(row.total);
 
-            if let (Ok(group), Ok(called)) = (row.caller_group.parse(), row.service.parse()) {
-                let sum = load.outgoing.entry((group, called)).or_default();
+            if let (Ok(group), Ok(target)) = (row.caller_group.parse(), row.service.parse()) {
+                let sum = load.outgoing.entry((group, target)).or_default();
                 if before.has_same_process(poll, dependency.replica) {
                     let earlier = before.outgoing.get(&key).copied().unwrap_or_default();
                     *sum = sum.merge(total.since(earlier).unwrap_or_default());
@@ -288,7 +288,7 @@ impl Cursor {
 }
 
 /// Adds to `sum` the calls by which a row has grown since its `earlier` totals.
-fn add_growth(
+fn add_delta(
     sum: &mut ServiceLoad,
     row: &LoadTotals,
     current: &RowTotals,
@@ -304,8 +304,8 @@ fn add_growth(
     let load = totals::since(row, earlier.map(|earlier| &earlier.requests));
     sum.add(row, load, &table, false);
     if samples.rows().len() > 0
-        && let Ok(called) = called(&row.group)
+        && let Ok(target) = parse_target_group(&row.group)
     {
-        sum.samples.entry(called).or_default().merge(&samples);
+        sum.samples.entry(target).or_default().merge(&samples);
     }
 }

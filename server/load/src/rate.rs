@@ -20,16 +20,16 @@ use crate::load::Load;
 use crate::threshold::Threshold;
 
 /// Minimum number of failed calls. Fewer failures may have one cause, such as a broken connection.
-pub const FAILED_MIN: u64 = 10;
+pub const FAILURES_MIN: u64 = 10;
 
 /// The threshold of an alarm for a rate of faults.
-pub const FAULTS_ALARM: Threshold = Threshold::new(3.0, 0.01);
+pub const FAULT_ALARM_THRESHOLD: Threshold = Threshold::new(3.0, 0.01);
 
 /// The threshold of an alarm for a latency, in milliseconds.
-pub const LATENCY_ALARM: Threshold = Threshold::new(3.0, 10.0);
+pub const LATENCY_ALARM_THRESHOLD: Threshold = Threshold::new(3.0, 10.0);
 
-/// The part of a release's calls that must be beyond [`LATENCY_ALARM`].
-pub const SLOW_PART: f64 = 0.75;
+/// The part of a release's calls that must be beyond [`LATENCY_ALARM_THRESHOLD`].
+pub const SLOW_FRACTION: f64 = 0.75;
 
 /// The timed calls that a release needs for a comparison of latencies.
 const TIMED_MIN: u64 = 50;
@@ -42,7 +42,7 @@ const ESTIMATE_FACTOR: u32 = 10;
 const SLOW_ESTIMATE: Duration = Duration::from_secs(1);
 
 /// A difference that is less probable than this is not chance.
-pub const CHANCE: f64 = 1e-5;
+pub const ALPHA: f64 = 1e-5;
 
 /// An outcome of a call that counts against a release.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -51,7 +51,7 @@ pub enum Fault {
     Failure,
     /// The call had any end but a success: a failure, a client error or a redirect. So a release
     /// that turns a 500 into a 400 has no more of these.
-    NoSuccess,
+    Unsuccessful,
 }
 
 /// How many of some calls had a fault.
@@ -67,14 +67,14 @@ pub struct Rate {
 
 impl Fault {
     /// Both kinds of faults, the more severe one first.
-    pub const ALL: [Fault; 2] = [Fault::Failure, Fault::NoSuccess];
+    pub const ALL: [Fault; 2] = [Fault::Failure, Fault::Unsuccessful];
 
     /// Whether a call with this status has the fault.
     pub fn includes(self, status: Status) -> bool {
         match status.outcome() {
             Outcome::Failure => true,
-            Outcome::ClientError | Outcome::Redirect => self == Fault::NoSuccess,
-            Outcome::Success | Outcome::Cancelled => false,
+            Outcome::ClientError | Outcome::Redirect => self == Fault::Unsuccessful,
+            Outcome::Success | Outcome::Canceled => false,
         }
     }
 
@@ -84,7 +84,7 @@ impl Fault {
             requests: load.requests.saturating_add(load.unreachable),
             faults: match self {
                 Fault::Failure => load.errors.saturating_add(load.unreachable),
-                Fault::NoSuccess => load.faults(),
+                Fault::Unsuccessful => load.faults(),
             },
         }
     }
@@ -93,7 +93,7 @@ impl Fault {
     pub fn noun(self) -> &'static str {
         match self {
             Fault::Failure => "failed calls",
-            Fault::NoSuccess => "unsuccessful calls",
+            Fault::Unsuccessful => "unsuccessful calls",
         }
     }
 
@@ -101,7 +101,7 @@ impl Fault {
     pub fn verb(self) -> &'static str {
         match self {
             Fault::Failure => "fails",
-            Fault::NoSuccess => "has no success in",
+            Fault::Unsuccessful => "has no success in",
         }
     }
 }
@@ -111,12 +111,12 @@ impl Fault {
 impl Rate {
     /// The probability that this rate is so far above `lower` by chance, by Fisher's exact test. It
     /// is 1 unless this is the higher rate.
-    pub fn chance_above(self, lower: Rate) -> f64 {
-        if self.part() <= lower.part() {
+    pub fn p_value_above(self, lower: Rate) -> f64 {
+        if self.fraction() <= lower.fraction() {
             return 1.0;
         }
         let row = |rate: Rate| [rate.faults, rate.requests.saturating_sub(rate.faults)];
-        fisher_test::chance([row(self), row(lower)])
+        fisher_test::p_value([row(self), row(lower)])
     }
 
     /// The requests that ended in a group, and the failed ones. A retried request counts once.
@@ -133,13 +133,13 @@ impl Rate {
     }
 
     /// The part of the calls with a fault, 0 to 1.
-    pub fn part(self) -> f64 {
+    pub fn fraction(self) -> f64 {
         self.faults as f64 / self.requests.max(1) as f64
     }
 
     /// The part as text, such as "3.0%".
     pub fn percent(self) -> String {
-        format!("{:.1}%", self.part() * 100.0)
+        format!("{:.1}%", self.fraction() * 100.0)
     }
 
     /// The sum of both.
@@ -153,19 +153,22 @@ impl Rate {
     /// Whether this rate is beyond the threshold that follows from `other`, and chance does not
     /// explain that it is higher.
     pub fn is_worse(self, other: Rate, threshold: Threshold) -> bool {
-        self.part() > threshold.above(other.part()) && self.chance_above(other) < CHANCE
+        self.fraction() > threshold.above(other.fraction()) && self.p_value_above(other) < ALPHA
     }
 
     /// Whether this rate is high enough for an alarm, by the rule of this module.
-    pub fn is_clearly_above(self, other: Rate) -> bool {
-        self.faults >= FAILED_MIN && self.is_worse(other, FAULTS_ALARM)
+    pub fn is_significantly_above(self, other: Rate) -> bool {
+        self.faults >= FAILURES_MIN && self.is_worse(other, FAULT_ALARM_THRESHOLD)
     }
 
     /// The lowest of the rates that are clearly below this one.
-    pub fn clearly_lower<N>(self, others: impl Iterator<Item = (N, Rate)>) -> Option<(N, Rate)> {
+    pub fn significantly_lower<N>(
+        self,
+        others: impl Iterator<Item = (N, Rate)>,
+    ) -> Option<(N, Rate)> {
         others
-            .filter(|(_, other)| self.is_clearly_above(*other))
-            .min_by(|(_, a), (_, b)| a.part().total_cmp(&b.part()))
+            .filter(|(_, other)| self.is_significantly_above(*other))
+            .min_by(|(_, a), (_, b)| a.fraction().total_cmp(&b.fraction()))
     }
 }
 
@@ -177,45 +180,46 @@ impl Sum for Rate {
 
 /// Whether it may be chance that `count` of `total` calls have a property that each call has with
 /// the probability `expected`. Uses Chernoff's bound.
-pub fn may_be_chance(count: u64, total: u64, expected: f64) -> bool {
-    chance_bound(count, total, expected) >= CHANCE
+pub fn is_within_noise(count: u64, total: u64, expected: f64) -> bool {
+    chernoff_bound(count, total, expected) >= ALPHA
 }
 
 /// Chernoff's bound of the probability that chance puts `count` of `total` calls at least this far
 /// from the fraction `expected`, in the same direction.
-pub fn chance_bound(count: u64, total: u64, expected: f64) -> f64 {
-    let part = count as f64 / total.max(1) as f64;
-    let term = |part: f64, expected: f64| match part {
+pub fn chernoff_bound(count: u64, total: u64, expected: f64) -> f64 {
+    let fraction = count as f64 / total.max(1) as f64;
+    let term = |fraction: f64, expected: f64| match fraction {
         0.0 => 0.0,
-        part => part * (part / expected).ln(),
+        fraction => fraction * (fraction / expected).ln(),
     };
-    let divergence = term(part, expected) + term(1.0 - part, 1.0 - expected);
+    let divergence = term(fraction, expected) + term(1.0 - fraction, 1.0 - expected);
     (-(total as f64) * divergence).exp()
 }
 
 /// Whether a group got less than half of its share of `all` calls, beyond chance. `share` is 0 to
 /// 1.
 pub fn misses_share(requests: u64, all: u64, share: f64) -> bool {
-    (requests as f64) < all as f64 * share / 2.0 && !may_be_chance(requests, all, share)
+    (requests as f64) < all as f64 * share / 2.0 && !is_within_noise(requests, all, share)
 }
 
 /// Whether a count is above its limit by 3 standard deviations of a Poisson count, and 3 more.
-pub fn clearly_exceeds(count: f64, limit: f64) -> bool {
+pub fn significantly_exceeds(count: f64, limit: f64) -> bool {
     count > limit + 3.0 * limit.sqrt() + 3.0
 }
 
 /// The median latency of `other`, if it is clearly faster than `load`: three quarters of the calls
 /// of `load` take more than 3 times that median. With few calls, they must take 3 times its p99.
-pub fn much_faster(load: &Load, other: &Load) -> Option<Duration> {
+pub fn median_if_much_faster(load: &Load, other: &Load) -> Option<Duration> {
     let requests = load.latencies.requests();
     if requests < FEW_TIMED_MIN || other.latencies.requests() < TIMED_MIN {
         return None;
     }
 
-    let slow = load.latencies.quantile(1.0 - SLOW_PART)?;
+    let slow = load.latencies.quantile(1.0 - SLOW_FRACTION)?;
     let quantile = if requests >= TIMED_MIN { 0.5 } else { 0.99 };
     let baseline = other.latencies.quantile(quantile)?;
-    let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * baseline.as_secs_f64());
+    let is_faster =
+        1e3 * slow.as_secs_f64() > LATENCY_ALARM_THRESHOLD.above(1e3 * baseline.as_secs_f64());
     if is_faster {
         other.latencies.quantile(0.5)
     } else {
@@ -246,7 +250,7 @@ mod tests {
     }
 
     fn is_worse(one: (u64, u64), other: (u64, u64)) -> bool {
-        rate(one.0, one.1).is_clearly_above(rate(other.0, other.1))
+        rate(one.0, one.1).is_significantly_above(rate(other.0, other.1))
     }
 
     #[test]
@@ -255,7 +259,7 @@ mod tests {
         assert!(is_worse((60, 18), (540, 0)));
         assert!(is_worse((10, 10), (540, 0)));
         assert!(is_worse((1_000, 100), (9_000, 180)));
-        for (what, one, other) in [
+        for (description, one, other) in [
             ("too few failures", (9, 9), (540, 0)),
             ("the other had no calls", (540, 160), (0, 0)),
             ("1 % is well", (100_000, 1_000), (100_000, 0)),
@@ -265,7 +269,7 @@ mod tests {
             ("all calls of both fail", (600, 600), (600, 600)),
             ("it may be chance", (50, 10), (50, 2)),
         ] {
-            assert!(!is_worse(one, other), "{what}");
+            assert!(!is_worse(one, other), "{description}");
         }
     }
 
@@ -273,20 +277,22 @@ mod tests {
     fn best_of_the_others_is_named() {
         let others = [rate(600, 12), rate(600, 0), rate(600, 180)];
         let named = ["v1", "v2", "v3"].into_iter().zip(others);
-        let best = rate(600, 180).clearly_lower(named).map(|(name, _)| name);
+        let best = rate(600, 180)
+            .significantly_lower(named)
+            .map(|(name, _)| name);
         assert_eq!(best, Some("v2"));
     }
 
     #[test]
     fn releases_that_fail_equally_give_no_alarm() {
         let mut rng = SmallRng::seed_from_u64(7);
-        let mut requests = |requests: u64, part: f64| {
-            let failed = (0..requests).filter(|_| rng.random_bool(part)).count();
+        let mut requests = |requests: u64, fraction: f64| {
+            let failed = (0..requests).filter(|_| rng.random_bool(fraction)).count();
             (requests, failed as u64)
         };
-        for part in [0.001, 0.01, 0.05, 0.3] {
+        for fraction in [0.001, 0.01, 0.05, 0.3] {
             for _ in 0..1_000 {
-                let (few, many) = (requests(60, part), requests(3_000, part));
+                let (few, many) = (requests(60, fraction), requests(3_000, fraction));
                 assert!(
                     !is_worse(few, many) && !is_worse(many, few),
                     "{few:?} {many:?}"
@@ -297,7 +303,7 @@ mod tests {
 
     #[test]
     fn slow_release_is_detected_by_the_median() {
-        let took = |requests: &[(u64, u64)]| {
+        let with_latencies = |requests: &[(u64, u64)]| {
             let mut latencies = Latencies::default();
             for (count, millis) in requests {
                 (0..*count).for_each(|_| latencies.count(Duration::from_millis(*millis)));
@@ -307,14 +313,20 @@ mod tests {
                 ..Load::default()
             }
         };
-        let baseline = took(&[(500, 8), (100, 90)]);
-        let is_slow = |load: &Load| much_faster(load, &baseline).is_some();
-        assert!(is_slow(&took(&[(10, 8), (50, 90)])));
-        assert!(!is_slow(&took(&[(30, 8), (30, 90)])), "half of the calls");
-        assert!(!is_slow(&took(&[(600, 16)])), "twice as long");
-        assert!(!is_slow(&took(&[(40, 90)])), "too few calls");
-        assert!(is_slow(&took(&[(10, 2_000)])), "few calls, but far slower");
-        let fast = took(&[(600, 1)]);
-        assert!(much_faster(&took(&[(600, 8)]), &fast).is_none());
+        let baseline = with_latencies(&[(500, 8), (100, 90)]);
+        let is_slow = |load: &Load| median_if_much_faster(load, &baseline).is_some();
+        assert!(is_slow(&with_latencies(&[(10, 8), (50, 90)])));
+        assert!(
+            !is_slow(&with_latencies(&[(30, 8), (30, 90)])),
+            "half of the calls"
+        );
+        assert!(!is_slow(&with_latencies(&[(600, 16)])), "twice as long");
+        assert!(!is_slow(&with_latencies(&[(40, 90)])), "too few calls");
+        assert!(
+            is_slow(&with_latencies(&[(10, 2_000)])),
+            "few calls, but far slower"
+        );
+        let fast = with_latencies(&[(600, 1)]);
+        assert!(median_if_much_faster(&with_latencies(&[(600, 8)]), &fast).is_none());
     }
 }

@@ -8,7 +8,7 @@ use trimtab_proto::v1::ResponseSamples;
 use trimtab_registry::name::InstanceId;
 
 /// The most lost traits of one sample.
-const LOST_MAX: usize = 8;
+const MISSING_FEATURES_MAX: usize = 8;
 
 /// With so many rows, a new one names no instance and no set. With twice as many, it is dropped.
 const EXACT_ROWS_MAX: usize = 1_000;
@@ -22,7 +22,7 @@ const RESPONSES_MAX: u64 = u32::MAX as u64;
 
 /// What some samples have in common.
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub struct Sampled {
+pub struct SampleKey {
     /// The name of the samples' method.
     pub method: String,
     /// A success or a redirect.
@@ -36,16 +36,16 @@ pub struct Sampled {
     /// Whether the bodies of the responses were compressed.
     pub is_compressed: bool,
     /// The usual traits that the responses lack, such as `header etag`.
-    pub lost: Vec<String>,
+    pub missing_features: Vec<String>,
 }
 
 /// The number of samples of each kind.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Samples(BTreeMap<Sampled, u64>);
+pub struct Samples(BTreeMap<SampleKey, u64>);
 
 /// The samples of one group at one replica.
 #[derive(Debug, Default)]
-pub struct SampleTotals(BTreeMap<Sampled, RowTotal>);
+pub struct SampleTotals(BTreeMap<SampleKey, RowTotal>);
 
 #[derive(Debug, Default)]
 struct RowTotal {
@@ -61,57 +61,60 @@ impl Samples {
         let mut samples = Samples::default();
         for message in messages {
             let set = message.bucket_set.and_then(|set| u8::try_from(set).ok());
-            let sampled = Sampled {
+            let sample_key = SampleKey {
                 method: message.method.clone(),
                 status: Status::from_number(message.status),
                 set: set.filter(|set| *set < BUCKET_SETS),
                 instance: InstanceId::parse(&message.instance_id).ok(),
                 has_fields: message.has_fields,
                 is_compressed: message.is_compressed,
-                lost: message.missing_features.clone(),
+                missing_features: message.missing_features.clone(),
             };
-            samples.add(sampled, message.responses);
+            samples.add(sample_key, message.responses);
         }
         samples
     }
 
     /// Adds samples, unless they have a name that is not safe to print, or are no success.
-    pub fn add(&mut self, sampled: Sampled, responses: u64) {
-        if sampled.lost.len() <= LOST_MAX
-            && method::is_valid(&sampled.method)
-            && sampled.lost.iter().all(|name| method::is_valid(name))
+    pub fn add(&mut self, sample_key: SampleKey, responses: u64) {
+        if sample_key.missing_features.len() <= MISSING_FEATURES_MAX
+            && method::is_valid(&sample_key.method)
+            && sample_key
+                .missing_features
+                .iter()
+                .all(|name| method::is_valid(name))
             && matches!(
-                sampled.status.outcome(),
+                sample_key.status.outcome(),
                 Outcome::Success | Outcome::Redirect
             )
             && responses > 0
         {
-            *self.0.entry(sampled).or_default() += responses.min(RESPONSES_MAX);
+            *self.0.entry(sample_key).or_default() += responses.min(RESPONSES_MAX);
         }
     }
 
     /// Adds all samples of another period.
     pub fn merge(&mut self, other: &Samples) {
-        for (sampled, responses) in other.rows() {
-            self.add(sampled.clone(), responses);
+        for (sample_key, responses) in other.rows() {
+            self.add(sample_key.clone(), responses);
         }
     }
 
     /// Subtracts the samples of an earlier total. A row with fewer samples than before has begun
     /// again at 0, so it is kept as it is.
     pub fn subtract(&mut self, earlier: &Samples) {
-        self.0.retain(|sampled, responses| {
-            let before = earlier.0.get(sampled).copied().unwrap_or(0);
+        self.0.retain(|sample_key, responses| {
+            let before = earlier.0.get(sample_key).copied().unwrap_or(0);
             *responses = responses.checked_sub(before).unwrap_or(*responses);
             *responses > 0
         });
     }
 
     /// Each kind of sample with its number, by method and status.
-    pub fn rows(&self) -> impl ExactSizeIterator<Item = (&Sampled, u64)> + Clone {
+    pub fn rows(&self) -> impl ExactSizeIterator<Item = (&SampleKey, u64)> + Clone {
         self.0
             .iter()
-            .map(|(sampled, responses)| (sampled, *responses))
+            .map(|(sample_key, responses)| (sample_key, *responses))
     }
 }
 
@@ -120,14 +123,14 @@ impl Samples {
 impl SampleTotals {
     /// Adds the samples of a report that has arrived now.
     pub fn add(&mut self, now: Duration, report: &Samples) {
-        for (sampled, responses) in report.rows() {
-            let mut sampled = sampled.clone();
-            if self.0.len() >= EXACT_ROWS_MAX && !self.0.contains_key(&sampled) {
-                sampled.instance = None;
-                sampled.set = None;
+        for (sample_key, responses) in report.rows() {
+            let mut sample_key = sample_key.clone();
+            if self.0.len() >= EXACT_ROWS_MAX && !self.0.contains_key(&sample_key) {
+                sample_key.instance = None;
+                sample_key.set = None;
             }
-            if self.0.len() < 2 * EXACT_ROWS_MAX || self.0.contains_key(&sampled) {
-                let total = self.0.entry(sampled).or_default();
+            if self.0.len() < 2 * EXACT_ROWS_MAX || self.0.contains_key(&sample_key) {
+                let total = self.0.entry(sample_key).or_default();
                 total.responses = total.responses.saturating_add(responses);
                 total.last_sample_at = now;
             }
@@ -142,17 +145,17 @@ impl SampleTotals {
 
     /// Converts the totals into messages for another replica.
     pub fn to_messages(&self) -> Vec<ResponseSamples> {
-        let messages = self.0.iter().map(|(sampled, total)| ResponseSamples {
-            method: sampled.method.clone(),
-            status: sampled.status.number(),
-            bucket_set: sampled.set.map(u32::from),
-            instance_id: sampled
+        let messages = self.0.iter().map(|(sample_key, total)| ResponseSamples {
+            method: sample_key.method.clone(),
+            status: sample_key.status.number(),
+            bucket_set: sample_key.set.map(u32::from),
+            instance_id: sample_key
                 .instance
                 .as_ref()
                 .map_or_else(String::new, InstanceId::to_string),
-            has_fields: sampled.has_fields,
-            is_compressed: sampled.is_compressed,
-            missing_features: sampled.lost.clone(),
+            has_fields: sample_key.has_fields,
+            is_compressed: sample_key.is_compressed,
+            missing_features: sample_key.missing_features.clone(),
             responses: total.responses,
         });
         messages.collect()
@@ -163,7 +166,7 @@ impl SampleTotals {
 mod tests {
     use super::*;
 
-    fn lacking(name: &str) -> Samples {
+    fn samples_missing(name: &str) -> Samples {
         Samples::from_messages(&[ResponseSamples {
             method: "GET /".to_owned(),
             missing_features: vec![name.to_owned()],
@@ -176,7 +179,10 @@ mod tests {
     fn random_names_take_bounded_memory_for_a_minute() {
         let mut totals = SampleTotals::default();
         for number in 0..100_000 {
-            totals.add(Duration::ZERO, &lacking(&format!("field a{number}")));
+            totals.add(
+                Duration::ZERO,
+                &samples_missing(&format!("field a{number}")),
+            );
         }
         assert_eq!(totals.to_messages().len(), 2 * EXACT_ROWS_MAX);
         totals.expire(ROW_LIFETIME);
@@ -185,7 +191,7 @@ mod tests {
 
     #[test]
     fn name_that_is_not_safe_to_print_is_left_out() {
-        assert_eq!(lacking("field a").rows().len(), 1);
-        assert_eq!(lacking("field \u{1b}[2J").rows().len(), 0);
+        assert_eq!(samples_missing("field a").rows().len(), 1);
+        assert_eq!(samples_missing("field \u{1b}[2J").rows().len(), 0);
     }
 }

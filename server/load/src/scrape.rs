@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use trimtab_proto::requests::method::OTHER;
 
-use self::names::{Metric, Served};
+use self::names::{Metric, RequestSeries};
 use crate::table::{Row, Sums, Table};
 
 /// The most instances of a release that are scraped.
@@ -22,14 +22,14 @@ const START_JITTER_SECONDS: f64 = 2.0;
 
 /// A sum of floats depends a little on their order. So a counter that is lower by at most this
 /// fraction has not fallen.
-const ROUNDING: f64 = 1e-9;
+const ROUNDING_TOLERANCE: f64 = 1e-9;
 
 /// The sums of one scrape, or their growth since an earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape {
     /// The series that has most of the `requests`. `None` if the instance has no known series of
     /// calls.
-    pub served: Option<&'static Served>,
+    pub served: Option<&'static RequestSeries>,
     /// The calls that the instance has served, by route, without probes.
     pub requests: Table,
     /// The other metrics of the instance.
@@ -39,12 +39,12 @@ pub struct Scrape {
     /// Whether some latencies are sums over all statuses.
     has_mixed_latency: bool,
     /// The number of lines that each sum lacks, because their value was NaN or otherwise bad.
-    bad_values: BTreeMap<Part, u32>,
+    invalid_values: BTreeMap<SumKey, u32>,
 }
 
 /// The sums that one line belongs to.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-enum Part {
+enum SumKey {
     Route(String),
     Metric(Metric),
 }
@@ -52,9 +52,11 @@ enum Part {
 impl Scrape {
     /// Whether another process gave the earlier scrape.
     pub fn has_restarted(&self, earlier: &Scrape) -> bool {
-        let [now, then] = [self, earlier].map(|scrape| scrape.metrics.get(&Metric::StartTime));
-        now.zip(then)
-            .is_some_and(|(now, then)| (now - then).abs() > START_JITTER_SECONDS)
+        let [current, previous] =
+            [self, earlier].map(|scrape| scrape.metrics.get(&Metric::StartTime));
+        current
+            .zip(previous)
+            .is_some_and(|(current, previous)| (current - previous).abs() > START_JITTER_SECONDS)
     }
 
     /// The growth of the counters. An absent series is 0. `None` if a counter has fallen.
@@ -66,35 +68,35 @@ impl Scrape {
         Some(Scrape {
             metrics: self.metrics_since(earlier)?,
             requests: self.requests_since(earlier)?,
-            bad_values: BTreeMap::new(),
+            invalid_values: BTreeMap::new(),
             ..*self
         })
     }
 
     /// Whether a sum has as many bad values as in the earlier scrape. A sum seems to fall when a
     /// value becomes bad, and to jump when that is valid again.
-    fn is_comparable(&self, earlier: &Scrape, part: &Part) -> bool {
-        self.bad_values.get(part) == earlier.bad_values.get(part)
+    fn is_comparable(&self, earlier: &Scrape, key: &SumKey) -> bool {
+        self.invalid_values.get(key) == earlier.invalid_values.get(key)
     }
 
     /// The growth of the counters other than the served calls. `None` if one has fallen.
     fn metrics_since(&self, earlier: &Scrape) -> Option<BTreeMap<Metric, f64>> {
         let counts = |metric: Metric| {
-            metric.is_counter() && self.is_comparable(earlier, &Part::Metric(metric))
+            metric.is_counter() && self.is_comparable(earlier, &SumKey::Metric(metric))
         };
         let mut metrics = self.metrics.clone();
         metrics.retain(|metric, _| counts(*metric));
 
-        for (metric, then) in earlier
+        for (metric, previous) in earlier
             .metrics
             .iter()
             .filter(|(metric, _)| counts(**metric))
         {
             match metrics
                 .get_mut(metric)
-                .filter(|now| **now >= then * (1.0 - ROUNDING))
+                .filter(|current| **current >= previous * (1.0 - ROUNDING_TOLERANCE))
             {
-                Some(now) => *now = (*now - then).max(0.0),
+                Some(current) => *current = (*current - previous).max(0.0),
                 // The plan may name a gauge as a counter, and a gauge can fall. Only that metric is
                 // dropped, so that it does not spoil the others.
                 None if matches!(metric, Metric::Named(_)) => drop(metrics.remove(metric)),
@@ -109,25 +111,24 @@ impl Scrape {
         let mut requests = self.requests_known_to(earlier);
         let mut old = earlier.requests_known_to(self);
         for table in [&mut requests, &mut old] {
-            table.retain(|route, _| self.is_comparable(earlier, &Part::Route(route.to_owned())));
+            table.retain(|route, _| self.is_comparable(earlier, &SumKey::Route(route.to_owned())));
         }
 
-        let has_grown = |route, old: &Row| {
-            requests
-                .of(route)
-                .iter()
-                .any(|new| new.is_like(old) && new.sums.combine(old.sums, u64::max) == new.sums)
+        let is_monotonic = |route, old: &Row| {
+            requests.rows_for(route).iter().any(|new| {
+                new.has_same_key(old) && new.sums.combine(old.sums, u64::max) == new.sums
+            })
         };
         if !old
             .methods()
-            .all(|(route, rows)| rows.iter().all(|old| has_grown(route, old)))
+            .all(|(route, rows)| rows.iter().all(|old| is_monotonic(route, old)))
         {
             return None;
         }
 
         requests.subtract(&old);
         if self.has_mixed_latency {
-            requests = with_mean_of_all(&requests);
+            requests = with_route_mean_latency(&requests);
         }
         // A latency means nothing without its count.
         requests.retain(|_, row| row.sums.requests > 0);
@@ -148,7 +149,7 @@ impl Scrape {
     /// Counts a route as "other" if the other scrape may have done so.
     fn requests_known_to(&self, other: &Scrape) -> Table {
         self.requests.renamed(|route| {
-            if other.has_overflow && other.requests.of(route).is_empty() {
+            if other.has_overflow && other.requests.rows_for(route).is_empty() {
                 OTHER
             } else {
                 route
@@ -158,10 +159,10 @@ impl Scrape {
 }
 
 /// Gives each status of a route the mean latency of all its calls.
-fn with_mean_of_all(requests: &Table) -> Table {
+fn with_route_mean_latency(requests: &Table) -> Table {
     let mut spread = requests.clone();
     spread.retain(|route, row| {
-        let all: Sums = requests.of(route).iter().sum();
+        let all: Sums = requests.rows_for(route).iter().sum();
         row.sums.micros =
             (all.micros as f64 * row.sums.requests as f64 / all.requests as f64) as u64;
         row.sums.requests > 0

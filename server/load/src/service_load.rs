@@ -7,7 +7,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
 use crate::causes::FailedRequests;
 use crate::dependencies::Requests;
-use crate::load::{Called, Load, called};
+use crate::load::{Load, TargetGroup, parse_target_group};
 use crate::rate::{Fault, Rate};
 use crate::samples::Samples;
 use crate::table::Table;
@@ -26,24 +26,24 @@ pub struct ClusterLoad {
 #[derive(Clone, Debug, Default)]
 pub struct ServiceLoad {
     /// All calls, also those that named their group.
-    pub groups: BTreeMap<Called, Load>,
+    pub groups: BTreeMap<TargetGroup, Load>,
     /// The calls that named their group or matched a rule.
-    pub by_name: BTreeMap<Called, Load>,
+    pub by_name: BTreeMap<TargetGroup, Load>,
     /// The calls of `groups` by method and status, as far as callers report that.
-    pub tables: BTreeMap<Called, Table>,
+    pub tables: BTreeMap<TargetGroup, Table>,
     /// The samples of the responses of each group. Only a period of a rollout has them.
-    pub samples: BTreeMap<Called, Samples>,
+    pub samples: BTreeMap<TargetGroup, Samples>,
     /// The calls to single instances. Successful ones may be missing.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
     /// The failures of the service in the minutes before the window.
     pub earlier: Rate,
     /// The calls of the identities that reported faults. Empty without TLS.
-    pub identities: BTreeMap<String, BTreeMap<Called, Load>>,
+    pub identities: BTreeMap<String, BTreeMap<TargetGroup, Load>>,
     /// The calls from each group of this service to other services. Only a period of a rollout has
     /// them.
     pub outgoing: BTreeMap<(GroupName, ServiceName), Requests>,
     /// The calls that a rollout has scraped from the instances, because no caller reports them.
-    pub scraped: BTreeMap<Called, Load>,
+    pub scraped: BTreeMap<TargetGroup, Load>,
 }
 
 static NO_LOAD: ServiceLoad = ServiceLoad {
@@ -63,7 +63,7 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
 
 impl ClusterLoad {
     /// The load of a service. Empty if it had no calls.
-    pub fn of(&self, service: &ServiceName) -> &ServiceLoad {
+    pub fn for_service(&self, service: &ServiceName) -> &ServiceLoad {
         self.services.get(service.as_str()).unwrap_or(&NO_LOAD)
     }
 
@@ -82,12 +82,12 @@ impl ServiceLoad {
         table: &Table,
         is_by_name: bool,
     ) {
-        let Ok(called) = called(&message.group) else {
+        let Ok(target) = parse_target_group(&message.group) else {
             return;
         };
 
         if !message.instance_id.is_empty() {
-            if let (Some(group), Ok(id)) = (called, InstanceId::parse(&message.instance_id))
+            if let (Some(group), Ok(id)) = (target, InstanceId::parse(&message.instance_id))
                 && load.requests > 0
             {
                 let sum = self
@@ -109,11 +109,11 @@ impl ServiceLoad {
                 faults: message.earlier_errors,
             });
             if is_by_name {
-                let sum = self.by_name.entry(called.clone()).or_default();
+                let sum = self.by_name.entry(target.clone()).or_default();
                 *sum = sum.merge(load);
             }
             if table.methods().len() > 0 {
-                self.tables.entry(called.clone()).or_default().merge(table);
+                self.tables.entry(target.clone()).or_default().merge(table);
             }
             &mut self.groups
         } else if load.requests > 0 || load.unreachable > 0 {
@@ -121,13 +121,13 @@ impl ServiceLoad {
         } else {
             return;
         };
-        let sum = groups.entry(called).or_default();
+        let sum = groups.entry(target).or_default();
         *sum = sum.merge(load);
     }
 
     /// The calls to show to operators. A rollout scrapes calls only while callers report few or
     /// none, so the scraped ones are the better numbers if there are any.
-    pub fn shown(&self) -> &BTreeMap<Called, Load> {
+    pub fn display_load(&self) -> &BTreeMap<TargetGroup, Load> {
         if self.is_scraped() {
             &self.scraped
         } else {
@@ -135,15 +135,15 @@ impl ServiceLoad {
         }
     }
 
-    /// Whether [`Self::shown`] has the scraped calls.
+    /// Whether [`Self::display_load`] has the scraped calls.
     pub fn is_scraped(&self) -> bool {
         self.scraped.values().any(|load| load.requests > 0)
     }
 
     /// A count of those calls to a group that followed the weights.
-    pub fn by_weight(&self, called: &Called, count: impl Fn(&Load) -> u64) -> u64 {
+    pub fn by_weight(&self, target: &TargetGroup, count: impl Fn(&Load) -> u64) -> u64 {
         let [all, by_name] =
-            [&self.groups, &self.by_name].map(|loads| loads.get(called).map_or(0, &count));
+            [&self.groups, &self.by_name].map(|loads| loads.get(target).map_or(0, &count));
         all.saturating_sub(by_name)
     }
 
@@ -157,10 +157,10 @@ impl ServiceLoad {
     pub fn findings<T>(
         &self,
         fault: Fault,
-        check: impl Fn(&BTreeMap<Called, Load>) -> Vec<T>,
+        check: impl Fn(&BTreeMap<TargetGroup, Load>) -> Vec<T>,
         details: impl Fn(&mut T) -> &mut Vec<String>,
     ) -> Vec<T> {
-        let faults = |loads: &BTreeMap<Called, Load>| {
+        let faults = |loads: &BTreeMap<TargetGroup, Load>| {
             let faults = loads.values().map(|load| fault.rate(load).faults);
             faults.fold(0, u64::saturating_add)
         };

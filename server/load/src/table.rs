@@ -104,17 +104,16 @@ impl Table {
     /// sums have fallen has begun again at 0, so it is kept as it is.
     pub fn subtract(&mut self, earlier: &Table) {
         self.retain(|method, row| {
-            if let Some(old) = earlier.of(method).iter().find(|old| old.is_like(row)) {
-                let growth = row.sums.combine(old.sums, u64::wrapping_sub);
-                let differences = [
-                    growth.requests,
-                    growth.micros,
-                    growth.body_micros,
-                    growth.bytes,
-                ];
+            if let Some(old) = earlier
+                .rows_for(method)
+                .iter()
+                .find(|old| old.has_same_key(row))
+            {
+                let delta = row.sums.combine(old.sums, u64::wrapping_sub);
+                let differences = [delta.requests, delta.micros, delta.body_micros, delta.bytes];
                 // Sums wrap around, so a difference in the upper half of the range is a fall.
                 if differences.iter().all(|sum| *sum < u64::MAX / 2) {
-                    row.sums = growth;
+                    row.sums = delta;
                 }
             }
             row.sums != Sums::default()
@@ -151,7 +150,7 @@ impl Table {
     }
 
     /// The rows of one method.
-    pub fn of(&self, method: &str) -> &[Row] {
+    pub fn rows_for(&self, method: &str) -> &[Row] {
         self.0.get(method).map_or(&[], |rows| rows)
     }
 
@@ -161,23 +160,23 @@ impl Table {
     }
 
     /// Whether one set of sticky users has over nine tenths of the calls with some statuses.
-    pub fn is_of_one_set(&self, is_wanted: impl Fn(Status) -> bool) -> bool {
-        let rows = || self.rows().filter(|row| is_wanted(row.status));
+    pub fn is_dominated_by_one_set(&self, is_selected: impl Fn(Status) -> bool) -> bool {
+        let rows = || self.rows().filter(|row| is_selected(row.status));
         let all = rows().sum::<Sums>().requests;
         (0..BUCKET_SETS).any(|set| {
-            let of_set: Sums = rows().filter(|row| row.set == Some(set)).sum();
-            of_set.requests as f64 > 0.9 * all as f64
+            let set_sums: Sums = rows().filter(|row| row.set == Some(set)).sum();
+            set_sums.requests as f64 > 0.9 * all as f64
         })
     }
 
     /// The calls with some outcomes by method and status: failures first, then the most frequent.
-    pub fn statuses(&self, is_wanted: impl Fn(Outcome) -> bool) -> Vec<MethodStatus> {
+    pub fn statuses(&self, is_selected: impl Fn(Outcome) -> bool) -> Vec<MethodStatus> {
         let mut all = Vec::new();
         for (method, rows) in self.methods() {
             let mut by_status: BTreeMap<Status, Sums> = BTreeMap::new();
             for row in rows
                 .iter()
-                .filter(|row| row.sums.requests > 0 && is_wanted(row.status.outcome()))
+                .filter(|row| row.sums.requests > 0 && is_selected(row.status.outcome()))
             {
                 let sums = by_status.entry(row.status).or_default();
                 *sums = sums.merge(row.sums);
@@ -198,7 +197,7 @@ impl Table {
 }
 
 fn add_row(rows: &mut Vec<Row>, row: Row) {
-    match rows.iter_mut().find(|known| known.is_like(&row)) {
+    match rows.iter_mut().find(|known| known.has_same_key(&row)) {
         Some(known) => known.sums = known.sums.merge(row.sums),
         None => rows.push(row),
     }
@@ -212,7 +211,7 @@ impl Row {
         self.status.outcome() == Outcome::Success
     }
 
-    pub(crate) fn is_like(&self, other: &Row) -> bool {
+    pub(crate) fn has_same_key(&self, other: &Row) -> bool {
         (self.status, self.set) == (other.status, other.set)
     }
 }

@@ -77,8 +77,8 @@ struct Mark {
 impl Series {
     /// Adds a report that has arrived now.
     pub fn add(&mut self, now: Duration, load: &Load) {
-        let called_at = load.last_request_age.map(|age| now.saturating_sub(age));
-        self.last_request = self.last_request.max(called_at);
+        let requested_at = load.last_request_age.map(|age| now.saturating_sub(age));
+        self.last_request = self.last_request.max(requested_at);
         if load.faults() > 0 {
             self.last_fault = Some(now);
         }
@@ -117,13 +117,13 @@ impl Series {
                 row.sums = row.sums.combine(SUMS_PER_REPORT_MAX, u64::min);
                 let is_known = self
                     .table
-                    .of(method)
+                    .rows_for(method)
                     .iter()
-                    .any(|known| known.is_like(&row));
+                    .any(|known| known.has_same_key(&row));
                 if !is_known {
                     size += 1;
                     if size > EXACT_ROWS_MAX {
-                        row.status = row.status.general();
+                        row.status = row.status.class();
                     }
                 }
 
@@ -268,17 +268,17 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&RequestTotals>) -> Load {
             totals.unreachable,
         ]
     };
-    let has_grown = |earlier: &&RequestTotals| {
+    let is_monotonic = |earlier: &&RequestTotals| {
         let mut both = counters(later).into_iter().zip(counters(earlier));
         both.all(|(later, earlier)| later.wrapping_sub(earlier) < u64::MAX / 2)
     };
     let earlier = earlier
-        .filter(has_grown)
+        .filter(is_monotonic)
         .or(row.before_window.as_ref())
         .unwrap_or(&zero);
 
-    let growth = |field: fn(&RequestTotals) -> u64| field(later).wrapping_sub(field(earlier));
-    let count = |field| growth(field).min(REQUESTS_PER_PERIOD_MAX);
+    let delta = |field: fn(&RequestTotals) -> u64| field(later).wrapping_sub(field(earlier));
+    let count = |field| delta(field).min(REQUESTS_PER_PERIOD_MAX);
     let earlier_buckets = earlier.latency_buckets.iter().chain(iter::repeat(&0));
     let buckets: Vec<u32> = later
         .latency_buckets
@@ -300,8 +300,8 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&RequestTotals>) -> Load {
         fallback_errors: count(|totals| totals.fallback_errors),
         retried: count(|totals| totals.retried),
         unreachable: count(|totals| totals.unreachable),
-        time_in_flight: Duration::from_millis(growth(|totals| totals.in_flight_millis)),
-        latency_total: Duration::from_micros(growth(|totals| totals.latency_micros)),
+        time_in_flight: Duration::from_millis(delta(|totals| totals.in_flight_millis)),
+        latency_total: Duration::from_micros(delta(|totals| totals.latency_micros)),
         latencies: Latencies::from_counts(&buckets).unwrap_or_default(),
         last_request_age: row
             .last_request_age

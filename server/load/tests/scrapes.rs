@@ -18,7 +18,7 @@ fn parse(text: impl AsRef<[u8]>) -> Result<Scrape, ScrapeError> {
     let mut parser = Parser::new(vec!["/up".to_owned()], counters);
     text.as_ref()
         .chunks(1_000)
-        .try_for_each(|part| parser.feed(part))?;
+        .try_for_each(|chunk| parser.feed(chunk))?;
     parser.finish()
 }
 
@@ -180,8 +180,8 @@ fn bad_value_neither_lowers_nor_raises_a_counter_and_hides_no_other() {
             scrape(7, "60"),
         ];
         let found = scrapes.windows(2).map(|pair| {
-            let growth = pair[1].since(&pair[0]).unwrap();
-            format!("{} {:?}", probes::busiest(&growth.requests), growth.metrics)
+            let delta = pair[1].since(&pair[0]).unwrap();
+            format!("{} {:?}", probes::busiest(&delta.requests), delta.metrics)
         });
         assert_eq!(
             Vec::from_iter(found),
@@ -200,10 +200,10 @@ fn interval_is_dropped_if_a_counter_falls_or_the_process_is_another() {
         ))
         .unwrap()
     };
-    let growth = |later: Scrape| {
+    let delta = |later: Scrape| {
         later
             .since(&scrape(5, 100))
-            .map(|growth| growth.requests.requests())
+            .map(|delta| delta.requests.requests())
     };
     assert_eq!(
         [
@@ -212,7 +212,7 @@ fn interval_is_dropped_if_a_counter_falls_or_the_process_is_another() {
             scrape(0, 100),
             scrape(8, 200)
         ]
-        .map(growth),
+        .map(delta),
         [Some(3), None, None, None]
     );
 }
@@ -240,7 +240,7 @@ fn probes_explain_a_call_each_second_only_without_a_route_of_its_own() {
         let requests = parse(requests(route, 200, 60)).unwrap().requests;
         assert_eq!(
             [
-                probes::may_be_most(&requests, 60.0),
+                probes::may_be_mostly_probes(&requests, 60.0),
                 probes::unexplained(&requests, 60.0) == 0.0
             ],
             [is_explained; 2],

@@ -6,9 +6,9 @@ mod canary;
 mod drains;
 mod dry_run;
 mod expire_leases;
-mod facts;
 mod forget;
 mod instance_override;
+mod outcome_hash;
 pub mod rebase_revisions;
 mod registration;
 mod reported_routes;
@@ -26,7 +26,7 @@ use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::limits::{HISTORY_MAX, HISTORY_TOTAL_MAX};
 use crate::model::name::ServiceName;
 use crate::model::outcome::Applied;
-use crate::model::outcome::Done;
+use crate::model::outcome::Output;
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
@@ -44,12 +44,12 @@ impl Registry {
         self.skip(at);
 
         let applied = match self.check_and_execute(at, command) {
-            Ok(Done {
+            Ok(Output {
                 outcome,
                 mut events,
             }) => {
                 events.extend(self.route_changes(&events));
-                self.follow_route_changes(at, &events);
+                self.reconcile_rollouts(at, &events);
                 self.update_canaries(at, command, &outcome, &mut events);
                 self.hash_outcome(&outcome, &events);
                 Applied {
@@ -67,7 +67,7 @@ impl Registry {
         applied
     }
 
-    fn check_and_execute(&mut self, at: Position, command: &Command) -> Result<Done, Rejection> {
+    fn check_and_execute(&mut self, at: Position, command: &Command) -> Result<Output, Rejection> {
         if let Some(identity) = command.identity() {
             self.check_identity(identity)?;
         }
@@ -92,26 +92,26 @@ impl Registry {
         changes.cloned().map(Event::RouteChanged).collect()
     }
 
-    fn execute(&mut self, at: Position, command: &Command) -> Result<Done, Rejection> {
+    fn execute(&mut self, at: Position, command: &Command) -> Result<Output, Rejection> {
         match command {
-            Command::Register(asked) => self.register(at, asked, &[]),
-            Command::SetStatus(asked) => self.set_status(at, asked),
-            Command::Deregister(asked) => Ok(self.deregister(at, asked)),
-            Command::ExpireLeases(asked) => self.expire_leases(at, asked),
-            Command::Shift(asked) => self.shift(at, asked),
-            Command::Rollback(asked) => self.rollback(at, asked),
-            Command::Teardown(asked) => self.teardown(at, asked),
-            Command::AdjustInstance(asked) => self.adjust(at, asked),
-            Command::RegisterBatch(asked) => self.register(at, &asked.first, &asked.others),
-            Command::Forget(asked) => self.forget(at, asked),
-            Command::Revoke(asked) => self.revoke(at, asked),
-            Command::StartRollout(asked) => self.start_rollout(at, asked),
-            Command::UpdateRollout(asked) => self.update_rollout(at, asked),
-            Command::MoveRollout(asked) => self.move_rollout(at, asked),
-            Command::ConfirmNotification(asked) => self.confirm_notification(at, asked),
-            Command::SyncInstances(asked) => self.sync_instances(at, asked),
-            Command::AllowSource(asked) => self.allow_source(at, asked),
-            Command::RemoveSource(asked) => self.remove_source(at, asked),
+            Command::Register(request) => self.register(at, request, &[]),
+            Command::SetStatus(request) => self.set_status(at, request),
+            Command::Deregister(request) => Ok(self.deregister(at, request)),
+            Command::ExpireLeases(request) => self.expire_leases(at, request),
+            Command::Shift(request) => self.shift(at, request),
+            Command::Rollback(request) => self.rollback(at, request),
+            Command::Teardown(request) => self.teardown(at, request),
+            Command::AdjustInstance(request) => self.adjust(at, request),
+            Command::RegisterBatch(request) => self.register(at, &request.first, &request.others),
+            Command::Forget(request) => self.forget(at, request),
+            Command::Revoke(request) => self.revoke(at, request),
+            Command::StartRollout(request) => self.start_rollout(at, request),
+            Command::UpdateRollout(request) => self.update_rollout(at, request),
+            Command::MoveRollout(request) => self.move_rollout(at, request),
+            Command::ConfirmNotification(request) => self.confirm_notification(at, request),
+            Command::SyncInstances(request) => self.sync_instances(at, request),
+            Command::AllowSource(request) => self.allow_source(at, request),
+            Command::RemoveSource(request) => self.remove_source(at, request),
             Command::SetClusterVersion(version) => Ok(self.set_cluster_version(*version)),
         }
     }
@@ -124,18 +124,20 @@ impl Registry {
         }
 
         let services: Vec<&ServiceName> = match command {
-            Command::Shift(asked) => asked.shifts.iter().map(|shift| &shift.service).collect(),
-            Command::Rollback(asked) => {
-                asked.targets.iter().map(|target| &target.service).collect()
-            }
-            Command::Teardown(asked) => vec![&asked.service],
-            Command::AdjustInstance(asked) => vec![&asked.service],
-            Command::StartRollout(asked) => asked
+            Command::Shift(request) => request.shifts.iter().map(|shift| &shift.service).collect(),
+            Command::Rollback(request) => request
+                .targets
+                .iter()
+                .map(|target| &target.service)
+                .collect(),
+            Command::Teardown(request) => vec![&request.service],
+            Command::AdjustInstance(request) => vec![&request.service],
+            Command::StartRollout(request) => request
                 .canaries
                 .iter()
                 .map(|canary| &canary.service)
                 .collect(),
-            Command::UpdateRollout(asked) => vec![&asked.service],
+            Command::UpdateRollout(request) => vec![&request.service],
             _ => return,
         };
 

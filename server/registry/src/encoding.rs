@@ -35,7 +35,7 @@ use crate::model::validation_error::Invalid;
 pub enum DecodeError {
     /// The bytes are not valid Protocol Buffers.
     #[error(transparent)]
-    Damaged(#[from] prost::DecodeError),
+    Corrupt(#[from] prost::DecodeError),
     /// A field breaks a rule.
     #[error(transparent)]
     Invalid(#[from] Invalid),
@@ -369,9 +369,9 @@ impl<W, T: Field<W>> Field<W> for Box<T> {
 }
 
 /// The error for a variant that this release does not know.
-fn unknown(what: &str) -> DecodeError {
+fn unknown(description: &str) -> DecodeError {
     Invalid::new(
-        what,
+        description,
         "unknown",
         "must be one that this release of trimtab knows: run the release that the other replicas run",
     )

@@ -2,7 +2,7 @@
 
 pub(crate) mod capacity;
 mod deploy;
+pub(crate) mod idempotency;
 pub(crate) mod last_ready;
-pub(crate) mod repeated_requests;
+pub(crate) mod limits;
 mod rollout;
-pub(crate) mod room;

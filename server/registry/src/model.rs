@@ -1,7 +1,6 @@
 //! The data of a registry, and the commands, outcomes and events that describe its changes.
 
 pub(crate) mod address;
-pub(crate) mod answered_request;
 pub mod cluster_changes;
 pub mod command;
 pub mod destination;
@@ -20,6 +19,7 @@ pub mod outcome;
 pub mod policy;
 pub mod printable;
 pub mod rejection;
+pub(crate) mod request_record;
 pub mod revision;
 pub mod rollout;
 pub mod route;

@@ -5,8 +5,8 @@ use std::fmt::Display;
 /// Writes a number and a noun whose plural ends in "s", such as "1 call" or "2 calls".
 ///
 /// The number is compared as it is shown, so it may be rounded or formatted already.
-pub fn counted(number: impl Display, noun: &str) -> String {
+pub fn pluralize(number: impl Display, noun: &str) -> String {
     let number = number.to_string();
-    let ending = if number == "1" { "" } else { "s" };
-    format!("{number} {noun}{ending}")
+    let suffix = if number == "1" { "" } else { "s" };
+    format!("{number} {noun}{suffix}")
 }

@@ -20,33 +20,33 @@ use trimtab_registry::state::Registry;
 use self::cold_start::ColdStarts;
 use self::compression::Compression;
 use crate::assessment::{Assessment, Classification, Context};
-use crate::checkpoint::has_answer;
+use crate::checkpoint::has_verdict;
 use crate::clock::Clock;
 use crate::finding::Finding;
 use crate::health::{self, Health, HealthSettings};
 use crate::interval::{Interval, groups};
+use crate::messages::MessageFormatter;
 use crate::metrics::Metrics;
 use crate::moves::Findings;
 use crate::queries::Windows;
 use crate::reason::{Clause, Reason};
 use crate::sides::{Side, Sides};
-use crate::signals::options::{settings_of, signals_of};
+use crate::signals::options::{settings_for, signals_for};
 use crate::signals::{
     Comparison, ERROR_RATE, IN_FLIGHT, LATENCY, RESTARTS, SUCCESS_RATE, Signal, Source, TRAFFIC,
 };
 use crate::step::{self, MINUTE, Phase, Step, interval_seconds};
-use crate::wording::Wording;
 
 /// The time in which callers connect to a canary that has become ready, and report their calls.
-const CONNECTED_WITHIN: Duration = Duration::from_secs(6);
+const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(6);
 
 /// An instance has had time to fill its caches after so many calls.
-const WARM_REQUESTS: u64 = 300;
+const WARMUP_REQUESTS: u64 = 300;
 
 #[derive(Debug)]
 pub(crate) struct Analysis {
-    signals: Vec<JudgedSignal>,
-    shared: Shared,
+    signals: Vec<SignalState>,
+    shared: SharedState,
     health: Health,
     pub(crate) metrics: Metrics,
     pub(crate) windows: Windows,
@@ -68,7 +68,7 @@ pub(crate) struct Analysis {
     /// The strongest evidence that the canary is worse in a count.
     pub(crate) evidence: f64,
     /// Whether the last interval has changed something that a new leader must not lose.
-    pub(crate) must_store: bool,
+    pub(crate) needs_checkpoint: bool,
     pub(crate) verdict: CanaryAnalysis,
     /// The verdict with which the bake has ended.
     pub(crate) bake: Option<CanaryAnalysis>,
@@ -76,7 +76,7 @@ pub(crate) struct Analysis {
 
 /// A signal, with the state of its comparison for one service.
 #[derive(Debug)]
-struct JudgedSignal {
+struct SignalState {
     signal: &'static Signal,
     is_ignored: bool,
     /// What the signal found in the last interval that this leader analyzed.
@@ -88,7 +88,7 @@ struct JudgedSignal {
 /// The state that all signals share. It is stored in the checkpoint, so that a new leader can
 /// continue.
 #[derive(Clone, PartialEq, Message)]
-struct Shared {
+struct SharedState {
     #[prost(message, required, tag = "1")]
     clock: Clock,
     #[prost(message, optional, tag = "2")]
@@ -103,19 +103,19 @@ struct Shared {
     /// The calls that the canary had open at the first step, or after the last step back. `None`
     /// until the first calls at a lower share are known.
     #[prost(double, optional, tag = "6")]
-    old_streams: Option<f64>,
+    preexisting_streams: Option<f64>,
 }
 
 /// What a new leader must not lose, besides the evidence.
 #[derive(PartialEq)]
-struct NotableState {
+struct DurableState {
     is_bypassed: bool,
     is_control_worse: bool,
-    cold_failures: u64,
+    cold_start_failures: u64,
 }
 
 /// The state of a rollout at the end of an interval.
-pub(crate) struct Moment<'a> {
+pub(crate) struct Snapshot<'a> {
     pub(crate) registry: &'a Registry,
     pub(crate) rollout: &'a Rollout,
     /// `None` before the first step.
@@ -128,10 +128,10 @@ impl Analysis {
     /// Continues from a checkpoint, which may be empty. The windows of the last minutes start
     /// empty. `before` has the minutes before the rollout, the newest first.
     pub(crate) fn new(plan: &Plan, checkpoint: ServiceCheckpoint, before: &[Summary]) -> Self {
-        let signals = signals_of(plan).map(|signal| {
+        let signals = signals_for(plan).map(|signal| {
             let settings = signal.settings(plan);
             let state = checkpoint.signals.get(signal.name);
-            JudgedSignal {
+            SignalState {
                 signal,
                 is_ignored: settings.is_ignored,
                 findings: None,
@@ -139,19 +139,19 @@ impl Analysis {
             }
         });
 
-        let mut shared = Shared::decode(&checkpoint.shared[..]).unwrap_or_default();
+        let mut shared = SharedState::decode(&checkpoint.shared[..]).unwrap_or_default();
         let health = shared.health.take();
         // Without a verdict the rollout is new, and any shared state is inherited.
         if checkpoint.analysis.is_none() {
-            shared.old_streams = None;
+            shared.preexisting_streams = None;
             shared.clock = Clock::new(before, interval_seconds(plan));
         }
         shared.clock.seen = 0;
 
         let settings = HealthSettings {
-            failures: settings_of(plan, ERROR_RATE),
-            successes: settings_of(plan, SUCCESS_RATE),
-            latency: settings_of(plan, LATENCY),
+            failures: settings_for(plan, ERROR_RATE),
+            successes: settings_for(plan, SUCCESS_RATE),
+            latency: settings_for(plan, LATENCY),
         };
         Self {
             signals: signals.collect(),
@@ -167,19 +167,19 @@ impl Analysis {
             unready_at_ms: None,
             findings: None,
             evidence: 0.0,
-            must_store: false,
+            needs_checkpoint: false,
             verdict: checkpoint.analysis.unwrap_or_default(),
             bake: checkpoint.bake,
         }
     }
 
     pub(crate) fn checkpoint(&self) -> ServiceCheckpoint {
-        let states = self.signals.iter().filter_map(|judged| {
-            let state = judged.comparison.as_ref()?.state();
-            (!state.is_empty()).then(|| (judged.signal.name.to_owned(), state.into()))
+        let states = self.signals.iter().filter_map(|entry| {
+            let state = entry.comparison.as_ref()?.state();
+            (!state.is_empty()).then(|| (entry.signal.name.to_owned(), state.into()))
         });
 
-        let shared = Shared {
+        let shared = SharedState {
             health: Some(self.health.state.clone()),
             ..self.shared.clone()
         };
@@ -194,16 +194,16 @@ impl Analysis {
         }
     }
 
-    pub(crate) fn begin_step(&mut self, step: &Step) {
-        for judged in &mut self.signals {
-            if let Some(comparison) = &mut judged.comparison {
-                comparison.begin_step();
+    pub(crate) fn start_step(&mut self, step: &Step) {
+        for entry in &mut self.signals {
+            if let Some(comparison) = &mut entry.comparison {
+                comparison.start_step();
             }
         }
 
         let is_step_back = step.share < self.verdict.basis_points;
-        self.health.begin_step(is_step_back);
-        self.metrics.begin_step();
+        self.health.start_step(is_step_back);
+        self.metrics.start_step();
         if step.phase >= Phase::Bake {
             // The windows of the queries begin anew with each step from the bake on. Earlier steps
             // can be shorter than a window and only look for a query that fails, so their windows
@@ -218,10 +218,10 @@ impl Analysis {
         // Streams stay open after a step back, so the canary's open calls are measured anew, as old
         // streams. But if its open calls were found worse, they may be calls that hang, and must
         // not be excused as streams.
-        if is_step_back && !has_answer(&self.verdict, IN_FLIGHT, SignalVerdict::Fail) {
-            self.shared.old_streams = None;
+        if is_step_back && !has_verdict(&self.verdict, IN_FLIGHT, SignalVerdict::Fail) {
+            self.shared.preexisting_streams = None;
         }
-        if step.phase == Phase::Shipped {
+        if step.phase == Phase::FullTraffic {
             // The control is idle from now on, so a step back is a new start for it.
             self.shared.control_starts = ColdStarts::default();
         }
@@ -247,8 +247,8 @@ impl Analysis {
     }
 
     /// Adds an interval, and compares all signals.
-    pub(crate) fn add(&mut self, moment: &Moment<'_>, canary: &Canary, load: &ServiceLoad) {
-        let service = moment.registry.service(&canary.service);
+    pub(crate) fn add(&mut self, snapshot: &Snapshot<'_>, canary: &Canary, load: &ServiceLoad) {
+        let service = snapshot.registry.service(&canary.service);
         let instances: Sides<Vec<&Instance>> = groups(canary).map(|groups| {
             service
                 .into_iter()
@@ -266,20 +266,20 @@ impl Analysis {
         });
 
         let mut findings = Findings::default();
-        if let Some(gone) = self.find_gone(moment, canary, &instances.canary, &ready) {
+        if let Some(gone) = self.check_canary_gone(snapshot, canary, &instances.canary, &ready) {
             findings.signals.push((Classification::WorseCount, gone));
         }
 
-        if let Some(step) = moment.step {
-            let plan = &moment.rollout.plan;
-            let state_before = self.notable_state();
+        if let Some(step) = snapshot.step {
+            let plan = &snapshot.rollout.plan;
+            let state_before = self.durable_state();
 
             let mut interval = Interval::new(load, canary);
             interval.newly_compressed = self.compression.add(&interval.sides);
-            interval.answers = std::mem::take(&mut self.windows.answers);
-            let has_begun = moment.elapsed > 0;
+            interval.query_results = std::mem::take(&mut self.windows.query_results);
+            let has_started = snapshot.elapsed > 0;
             let seconds = step::interval(plan).as_secs_f64();
-            let time = (has_begun, seconds);
+            let time = (has_started, seconds);
             self.metrics.fill(&mut interval, load, canary, &step, time);
             self.count_opened(&mut interval, plan);
 
@@ -290,10 +290,10 @@ impl Analysis {
                 self.metrics.bypass(canary)
             };
 
-            let context = self.count(moment, (canary, step), &mut interval, instances, ready);
+            let context = self.count(snapshot, (canary, step), &mut interval, instances, ready);
             self.health.add(&context, &interval);
             self.compare(&context, &interval, &mut findings);
-            self.must_store |= self.notable_state() != state_before;
+            self.needs_checkpoint |= self.durable_state() != state_before;
         }
         self.findings = Some(findings);
     }
@@ -314,18 +314,18 @@ impl Analysis {
 
     /// The finding that the canary can take no calls, and that no person has drained it. While the
     /// control has no ready instance either, the cause is probably not the release.
-    fn find_gone(
+    fn check_canary_gone(
         &mut self,
-        moment: &Moment<'_>,
+        snapshot: &Snapshot<'_>,
         canary: &Canary,
         instances: &[&Instance],
         ready: &Sides<Vec<&Instance>>,
     ) -> Option<Reason> {
-        let is_down = moment.step.is_some()
+        let is_down = snapshot.step.is_some()
             && ready.canary.is_empty()
             && !ready.control.is_empty()
             && !instances.iter().any(|instance| instance.force_drained);
-        let service = moment.registry.service(&canary.service);
+        let service = snapshot.registry.service(&canary.service);
         self.gone_intervals = match service.and_then(|service| service.group(&canary.group)) {
             // A group that is being torn down does not come back, so there is no reason to wait a
             // minute.
@@ -337,7 +337,7 @@ impl Analysis {
             return None;
         }
 
-        let last_restart = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
+        let last_restart = canary.restarts.iter().rfind(|restart| restart.is_canary);
         let gone = Finding::CanaryGone {
             has_instances: !instances.is_empty(),
             exit_code: last_restart.and_then(|restart| restart.exit.code),
@@ -351,15 +351,15 @@ impl Analysis {
     /// Counts the time and the calls of an interval, and removes the failures of starts from it.
     fn count<'a>(
         &mut self,
-        moment: &Moment<'a>,
+        snapshot: &Snapshot<'a>,
         (canary, step): (&'a Canary, Step),
         interval: &mut Interval,
         instances: Sides<Vec<&'a Instance>>,
         ready: Sides<Vec<&'a Instance>>,
     ) -> Context<'a> {
-        let rollout = moment.rollout;
-        let plan = &moment.rollout.plan;
-        let is_connecting = self.is_connecting(moment, canary, ready.canary.is_empty());
+        let rollout = snapshot.rollout;
+        let plan = &snapshot.rollout.plan;
+        let is_connecting = self.is_connecting(snapshot, canary, ready.canary.is_empty());
         let metrics = self.metrics.releases(&step);
         let shared = &mut self.shared;
         let verdict = &mut self.verdict;
@@ -391,9 +391,9 @@ impl Analysis {
                 .load
                 .time_in_flight
                 .div_duration_f64(step::interval(plan));
-            shared.old_streams.get_or_insert(open);
+            shared.preexisting_streams.get_or_insert(open);
         }
-        shared.clock.since_shipped += u32::from(rollout.has_shipped);
+        shared.clock.since_full_traffic += u32::from(rollout.has_shipped);
 
         shared
             .canary_starts
@@ -404,9 +404,9 @@ impl Analysis {
 
         // The canary is warm when it has had enough calls for each instance. If no call is reported
         // and the plan allows that, the condition is dropped, and only the time decides.
-        let is_warm = shared.canary_requests >= WARM_REQUESTS * ready.canary.len() as u64
+        let is_warm = shared.canary_requests >= WARMUP_REQUESTS * ready.canary.len() as u64
             || shared.canary_requests == 0 && plan.if_no_data == IfNoData::Continue;
-        shared.clock.advance(added, moment.elapsed, is_warm);
+        shared.clock.advance(added, snapshot.elapsed, is_warm);
 
         Context {
             rollout,
@@ -415,23 +415,28 @@ impl Analysis {
             instances,
             ready,
             clock: shared.clock,
-            elapsed: moment.elapsed,
-            now_ms: moment.now_ms,
+            elapsed: snapshot.elapsed,
+            now_ms: snapshot.now_ms,
             requests: Sides::new(verdict.canary_requests, verdict.control_requests),
             origin: interval.origin,
             metrics,
-            cold_failures: shared.canary_starts.failures,
-            requests_after_cold_failure: shared.canary_starts.later_requests,
+            cold_start_failures: shared.canary_starts.failures,
+            requests_since_cold_start_failure: shared.canary_starts.later_requests,
             has_baseline: self.health.has_baseline(),
             is_connecting,
-            old_streams: shared.old_streams.unwrap_or(0.0),
+            preexisting_streams: shared.preexisting_streams.unwrap_or(0.0),
         }
     }
 
     /// Whether callers may not have connected yet: after the first step, a restart or an undrain.
-    fn is_connecting(&mut self, moment: &Moment<'_>, canary: &Canary, is_unready: bool) -> bool {
-        let rollout = moment.rollout;
-        let now_ms = moment.now_ms;
+    fn is_connecting(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        canary: &Canary,
+        is_unready: bool,
+    ) -> bool {
+        let rollout = snapshot.rollout;
+        let now_ms = snapshot.now_ms;
         if is_unready {
             self.unready_at_ms = Some(now_ms);
         }
@@ -439,11 +444,11 @@ impl Analysis {
         let restart = canary
             .restarts
             .iter()
-            .rfind(|restart| restart.is_of_canary)
+            .rfind(|restart| restart.is_canary)
             .map(|restart| restart.exit.at_ms);
         let first_requests = (rollout.step == Some(0)).then_some(rollout.step_started_at_ms);
 
-        let within = CONNECTED_WITHIN + step::interval(&rollout.plan);
+        let within = CONNECT_GRACE_PERIOD + step::interval(&rollout.plan);
         let mut starts = [self.unready_at_ms, restart, first_requests]
             .into_iter()
             .flatten();
@@ -459,27 +464,27 @@ impl Analysis {
     ) -> Vec<(&'static str, Assessment)> {
         let earlier = std::mem::take(&mut self.verdict.signals);
         self.evidence = 0.0;
-        self.must_store = false;
+        self.needs_checkpoint = false;
 
         let mut results = Vec::new();
-        for judged in &mut self.signals {
-            let signal = judged.signal;
-            let has_control = context.step.phase < Phase::Shipped;
-            if !has_control && !signal.needs_no_control(&context.rollout.plan) {
+        for entry in &mut self.signals {
+            let signal = entry.signal;
+            let has_control = context.step.phase < Phase::FullTraffic;
+            if !has_control && !signal.works_without_control(&context.rollout.plan) {
                 continue;
             }
 
             let earlier = earlier.iter().find(|result| result.name == signal.name);
-            let assessment = judged.assess(context, interval, &self.health, earlier);
+            let assessment = entry.assess(context, interval, &self.health, earlier);
             self.evidence = self.evidence.max(assessment.evidence);
-            self.must_store |= assessment.must_store;
+            self.needs_checkpoint |= assessment.needs_checkpoint;
             results.push((signal.name, assessment));
         }
 
-        // All classifications up to `NotJudged` get the same key, so those signals keep their
+        // All classifications up to `Skipped` get the same key, so those signals keep their
         // order.
         results.sort_by_key(|(_, assessment)| {
-            Reverse(assessment.classification.max(Classification::NotJudged))
+            Reverse(assessment.classification.max(Classification::Skipped))
         });
         results
     }
@@ -487,7 +492,7 @@ impl Analysis {
     /// Records the answers of all signals in the verdict and in the `findings`.
     fn compare(&mut self, context: &Context<'_>, interval: &Interval, findings: &mut Findings) {
         let results = self.assess_signals(context, interval);
-        let wording = Wording::new(&context.rollout.plan, context.canary);
+        let formatter = MessageFormatter::new(&context.rollout.plan, context.canary);
         let service = || context.canary.service.clone();
 
         // If instances have crashed, failed calls are probably only a symptom of that.
@@ -495,23 +500,23 @@ impl Analysis {
             .iter()
             .find(|(name, restarts)| {
                 *name == RESTARTS
-                    && restarts.classification != Classification::NotJudged
+                    && restarts.classification != Classification::Skipped
                     && !restarts.findings.is_empty()
             })
             .map(|(_, restarts)| restarts.findings.clone());
 
-        let mut wrong_responses = 0.0;
+        let mut bad_response_rate = 0.0;
         let mut control_loss = None;
         for (name, assessment) in results {
             control_loss = control_loss.or(assessment.control_loss);
             if assessment.classification == Classification::WorseCount {
-                wrong_responses += assessment.wrong_responses;
+                bad_response_rate += assessment.bad_response_rate;
             }
 
             let classification = assessment.classification;
-            let message = wording.message(&assessment.findings);
+            let message = formatter.message(&assessment.findings);
             let cause = match classification {
-                Classification::ServiceWorse | Classification::ServiceUnsettled => {
+                Classification::ServiceWorse | Classification::ServiceUnstable => {
                     Cause::ServiceWorse
                 }
                 Classification::Suspected => Cause::CanarySuspected,
@@ -538,29 +543,29 @@ impl Analysis {
 
         // The check of the control must know whether the canary fails calls: a slow control is
         // still better than a canary that returns errors.
-        let canary_fails = findings.find(Classification::WorseCount).is_some();
+        let is_canary_failing = findings.find(Classification::WorseCount).is_some();
         let problem =
             self.health
-                .worse_control(context, canary_fails, wrong_responses, control_loss);
+                .worse_control(context, is_canary_failing, bad_response_rate, control_loss);
         let problem = problem.map(Finding::Control);
-        self.verdict.control_problem = wording.message(problem.as_slice());
+        self.verdict.control_problem = formatter.message(problem.as_slice());
         findings.worse_control = problem.map(|problem| {
             Reason::new(Cause::ControlWorse, Clause::Found(service(), vec![problem]))
         });
-        findings.only_side_beyond = self.health.only_side_beyond(context);
+        findings.only_degraded_side = self.health.only_degraded_side(context);
         findings.is_canary_unaffected = self.health.is_canary_unaffected();
     }
 
-    fn notable_state(&self) -> NotableState {
-        NotableState {
+    fn durable_state(&self) -> DurableState {
+        DurableState {
             is_bypassed: self.bypass.is_some(),
             is_control_worse: !self.verdict.control_problem.is_empty(),
-            cold_failures: self.shared.canary_starts.failures,
+            cold_start_failures: self.shared.canary_starts.failures,
         }
     }
 }
 
-impl JudgedSignal {
+impl SignalState {
     /// Adds an interval to the comparison, and adjusts its answer to the plan and the phase.
     /// `earlier` is the signal's result after the previous interval of the same step.
     fn assess(
@@ -585,7 +590,7 @@ impl JudgedSignal {
         if self.is_ignored {
             assessment = Assessment {
                 metrics: assessment.metrics,
-                ..Assessment::new(Classification::NotJudged, Finding::Ignored)
+                ..Assessment::new(Classification::Skipped, Finding::Ignored)
             };
         } else if let Some(earlier) = earlier
             && earlier.verdict() == SignalVerdict::Fail
@@ -601,11 +606,11 @@ impl JudgedSignal {
         } else if assessment.classification == Classification::TooFewRequests
             && context.rollout.plan.if_no_data == IfNoData::Continue
         {
-            assessment.classification = Classification::NotJudged;
+            assessment.classification = Classification::Skipped;
         } else if context.step.phase == Phase::AfterBake
             && matches!(
                 assessment.classification,
-                Classification::WorseMean | Classification::LastingWorseMean
+                Classification::WorseMean | Classification::SustainedWorseMean
             )
         {
             // Above the bake the releases have different loads, which may explain a worse mean.

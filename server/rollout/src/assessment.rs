@@ -8,7 +8,7 @@ use trimtab_registry::rollout::{Canary, Rollout};
 use crate::clock::Clock;
 use crate::finding::{Control, Finding};
 use crate::interval::Origin;
-use crate::metrics::release::Release;
+use crate::metrics::release::ReleaseMetrics;
 use crate::sides::Sides;
 use crate::step::{MINUTE, Step};
 
@@ -30,17 +30,17 @@ pub(crate) struct Context<'a> {
     pub(crate) requests: Sides<u64>,
     pub(crate) origin: Origin,
     /// What the instances count themselves.
-    pub(crate) metrics: Sides<Release>,
+    pub(crate) metrics: Sides<ReleaseMetrics>,
     /// The failures of the canary that were left out as those of cold starts.
-    pub(crate) cold_failures: u64,
+    pub(crate) cold_start_failures: u64,
     /// The calls to the canary since its last failure of a cold start.
-    pub(crate) requests_after_cold_failure: u64,
+    pub(crate) requests_since_cold_start_failure: u64,
     /// Whether the whole service can be compared with its time before the rollout.
     pub(crate) has_baseline: bool,
     /// Whether callers may not have connected to the canary yet.
     pub(crate) is_connecting: bool,
     /// The calls that the canary had open at the first step, or after the last step back.
-    pub(crate) old_streams: f64,
+    pub(crate) preexisting_streams: f64,
 }
 
 /// What a signal has found, with its reasons.
@@ -52,17 +52,17 @@ pub(crate) struct Assessment {
     /// An e-value: the evidence that the canary is worse in a count.
     pub(crate) evidence: f64,
     /// Whether the state has changed in a way that a new leader must not lose.
-    pub(crate) must_store: bool,
+    pub(crate) needs_checkpoint: bool,
     /// The part of the canary's calls that got a wrong response without an error.
-    pub(crate) wrong_responses: f64,
-    pub(crate) control_loss: Option<ControlLoss>,
+    pub(crate) bad_response_rate: f64,
+    pub(crate) control_loss: Option<ControlFeatureLoss>,
 }
 
 /// The responses of the control have lost a trait, so they may be errors with the status 200.
 #[derive(Clone, Debug)]
-pub(crate) struct ControlLoss {
+pub(crate) struct ControlFeatureLoss {
     /// The part of the control's calls that get such a response.
-    pub(crate) part: f64,
+    pub(crate) fraction: f64,
     pub(crate) finding: Control,
 }
 
@@ -71,12 +71,12 @@ pub(crate) struct ControlLoss {
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Classification {
     #[default]
-    Passes,
-    NotJudged,
+    Pass,
+    Skipped,
     /// The step waits for more calls, unless the plan continues without data.
     TooFewRequests,
     /// The whole service was beyond a threshold of its baseline a short time ago.
-    ServiceUnsettled,
+    ServiceUnstable,
     Inconclusive,
     /// More calls at this share would not settle the question.
     Suspected,
@@ -87,7 +87,7 @@ pub(crate) enum Classification {
     /// The canary is worse in a mean, but it may still be warming up.
     WorseMean,
     /// The canary is worse in a mean although it is warm, and that does not improve.
-    LastingWorseMean,
+    SustainedWorseMean,
     WorseCount,
 }
 
@@ -98,7 +98,7 @@ impl Context<'_> {
         self.rollout.stepped_back_from.is_some() && self.elapsed < MINUTE
     }
 
-    pub(crate) fn is_time_over(&self) -> bool {
+    pub(crate) fn is_step_time_elapsed(&self) -> bool {
         self.clock.counted >= self.step.intervals
     }
 }
@@ -120,8 +120,8 @@ impl Assessment {
 impl Classification {
     pub(crate) fn verdict(self) -> SignalVerdict {
         match self {
-            Classification::Passes => SignalVerdict::Pass,
-            Classification::NotJudged => SignalVerdict::Skipped,
+            Classification::Pass => SignalVerdict::Pass,
+            Classification::Skipped => SignalVerdict::Skipped,
             _ if self < Classification::ServiceWorse => SignalVerdict::Inconclusive,
             _ => SignalVerdict::Fail,
         }
@@ -146,6 +146,6 @@ pub(crate) fn metric(
 }
 
 /// The same threshold with a margin of at least one percentage point.
-pub(crate) fn with_one_point(threshold: Threshold) -> Threshold {
+pub(crate) fn with_one_point_margin(threshold: Threshold) -> Threshold {
     threshold.at_least(Threshold::new(1.0, 0.01))
 }

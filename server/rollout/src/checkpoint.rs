@@ -53,23 +53,23 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
 
 /// Whether a checkpoint is about the current step of its rollout. A rollout can leave a step and
 /// return to it between two checkpoints, so the index of the step is not enough.
-pub fn is_of_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) -> bool {
+pub fn is_for_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) -> bool {
     checkpoint.step == rollout.position()
         && checkpoint.step_started_at_ms == rollout.step_started_at_ms
 }
 
 /// Whether a rollout would notice that a whole service gets worse. That needs a baseline.
-pub fn watches_service(checkpoint: &RolloutCheckpoint) -> bool {
+pub fn monitors_service(checkpoint: &RolloutCheckpoint) -> bool {
     // The verdict of a step is empty until its first interval has ended, and would then look as if
     // the service were judged. So the verdict of the bake is checked too.
     checkpoint.services.iter().any(|service| {
         let mut verdicts = service.analysis.iter().chain(&service.bake);
-        verdicts.all(|verdict| unjudged_service(verdict).is_none())
+        verdicts.all(|verdict| service_skip_reason(verdict).is_none())
     })
 }
 
 /// The reason why a verdict could not judge the whole service.
-pub(crate) fn unjudged_service(verdict: &CanaryAnalysis) -> Option<&str> {
+pub(crate) fn service_skip_reason(verdict: &CanaryAnalysis) -> Option<&str> {
     verdict
         .signals
         .iter()
@@ -77,11 +77,11 @@ pub(crate) fn unjudged_service(verdict: &CanaryAnalysis) -> Option<&str> {
         .map(|result| result.message.as_str())
 }
 
-pub(crate) fn has_answer(verdict: &CanaryAnalysis, signal: &str, answer: SignalVerdict) -> bool {
+pub(crate) fn has_verdict(verdict: &CanaryAnalysis, signal: &str, expected: SignalVerdict) -> bool {
     verdict
         .signals
         .iter()
-        .any(|result| result.name == signal && result.verdict() == answer)
+        .any(|result| result.name == signal && result.verdict() == expected)
 }
 
 pub(crate) fn finding_to_wire(finding: &Finding) -> RolloutFinding {

@@ -6,7 +6,7 @@ use trimtab_load::summary::{Summary, median};
 use crate::step::{LONG_WINDOW, MINUTE};
 
 /// An interval is silent if it has less than this part of the usual calls.
-const REQUESTS_PART_MIN: f64 = 0.25;
+const TRAFFIC_FRACTION_MIN: f64 = 0.25;
 
 /// A gap without calls may be chance if fewer calls than this are expected in it.
 const MISSING_REQUESTS_MIN: f64 = 10.0;
@@ -19,10 +19,10 @@ pub(crate) struct Clock {
     pub(crate) counted: u32,
     /// The silent intervals since the last one that counted.
     #[prost(uint32, tag = "2")]
-    pub(crate) silent: u32,
+    pub(crate) idle_intervals: u32,
     /// The calls in those silent intervals.
     #[prost(uint64, tag = "3")]
-    pub(crate) silent_requests: u64,
+    pub(crate) idle_requests: u64,
     /// The mean calls of an interval. Silence lowers it slowly, because traffic can fall for good.
     #[prost(double, tag = "4")]
     pub(crate) mean_requests: f64,
@@ -43,7 +43,7 @@ pub(crate) struct Clock {
     pub(crate) warm: u32,
     /// All intervals since the release has first shipped.
     #[prost(uint32, tag = "10")]
-    pub(crate) since_shipped: u32,
+    pub(crate) since_full_traffic: u32,
 }
 
 impl Clock {
@@ -63,9 +63,9 @@ impl Clock {
     }
 
     /// Whether calls are missing. A quiet service has gaps without a call all the time.
-    pub(crate) fn lacks_requests(&self) -> bool {
-        let expected = self.baseline_requests * f64::from(self.silent);
-        self.silent > 0 && (expected == 0.0 || expected >= MISSING_REQUESTS_MIN)
+    pub(crate) fn is_missing_traffic(&self) -> bool {
+        let expected = self.baseline_requests * f64::from(self.idle_intervals);
+        self.idle_intervals > 0 && (expected == 0.0 || expected >= MISSING_REQUESTS_MIN)
     }
 
     /// Advances the clock by `added` intervals. No more intervals can count than have `elapsed` in
@@ -82,9 +82,9 @@ impl Clock {
         self.weight = (self.weight + 1).min(60 * MINUTE);
         self.mean_requests += (requests as f64 - self.mean_requests) / f64::from(self.weight);
 
-        if requests == 0 || (requests as f64) < REQUESTS_PART_MIN * self.mean_requests {
-            self.silent = self.silent.saturating_add(1);
-            self.silent_requests = self.silent_requests.saturating_add(requests);
+        if requests == 0 || (requests as f64) < TRAFFIC_FRACTION_MIN * self.mean_requests {
+            self.idle_intervals = self.idle_intervals.saturating_add(1);
+            self.idle_requests = self.idle_requests.saturating_add(requests);
             return 0;
         }
 
@@ -97,10 +97,10 @@ impl Clock {
         } else {
             1
         };
-        let counted = covered.clamp(1, self.silent.min(MINUTE) + 1);
+        let counted = covered.clamp(1, self.idle_intervals.min(MINUTE) + 1);
 
-        self.silent = 0;
-        self.silent_requests = 0;
+        self.idle_intervals = 0;
+        self.idle_requests = 0;
         counted
     }
 }

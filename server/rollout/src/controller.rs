@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost::Message as _;
-use trimtab_load::causes::{RecentChange, Troubled};
+use trimtab_load::causes::{AlarmsByService, RecentChange};
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::{Cursor, Poll};
@@ -17,8 +17,8 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Cause, Finding, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
+use crate::analyzer::Analyzer;
 use crate::checkpoint::finding_to_wire;
-use crate::judge::Judge;
 use crate::metrics::ScrapeTarget;
 use crate::moves::Dependency;
 use crate::queries::{Queries, QueryTarget};
@@ -30,11 +30,11 @@ pub const TICK: Duration = Duration::from_secs(1);
 
 /// The rollouts as one leader sees them. A new term needs a new controller.
 ///
-/// In each tick, call [`Self::tick`], poll the replicas, and call [`Self::judge`].
+/// In each tick, call [`Self::tick`], poll the replicas, and call [`Self::analyze`].
 #[derive(Debug)]
 pub struct Controller {
     term: u64,
-    rollouts: BTreeMap<Revision, Tracked>,
+    rollouts: BTreeMap<Revision, TrackedRollout>,
 }
 
 /// What the leader must do.
@@ -54,15 +54,15 @@ pub enum Decision {
 }
 
 #[derive(Debug)]
-struct Tracked {
+struct TrackedRollout {
     /// The ticks until the current interval ends.
     ticks_left: u32,
     /// The intervals since the last command, which stored a checkpoint.
     unsaved_intervals: u32,
-    judge: Judge,
+    analyzer: Analyzer,
     cursor: Cursor,
     /// Why the last teardown was refused.
-    refusal: Option<Finding>,
+    rejection: Option<Finding>,
 }
 
 impl Controller {
@@ -77,7 +77,7 @@ impl Controller {
         self.term
     }
 
-    /// Counts one [`TICK`]. Returns the services whose totals [`Self::judge`] needs now.
+    /// Counts one [`TICK`]. Returns the services whose totals [`Self::analyze`] needs now.
     pub fn tick(&mut self, registry: &Registry, history: &History) -> Vec<ServiceName> {
         let rollouts = registry.rollouts();
         self.rollouts
@@ -88,9 +88,9 @@ impl Controller {
             let tracked = self
                 .rollouts
                 .entry(rollout.id)
-                .or_insert_with(|| Tracked::new(rollout, history));
+                .or_insert_with(|| TrackedRollout::new(rollout, history));
             tracked.tick(rollout);
-            if tracked.ticks_left == 0 && rollout.is_judged() {
+            if tracked.ticks_left == 0 && rollout.is_under_analysis() {
                 let canaries = rollout.canaries.iter();
                 services.extend(canaries.map(|canary| canary.service.clone()));
             }
@@ -112,20 +112,20 @@ impl Controller {
                 .get(*id)
                 .into_iter()
                 .flat_map(|rollout| &rollout.canaries);
-            tracked.judge.awaits_callers =
+            tracked.analyzer.awaits_callers =
                 canaries.any(|canary| services.contains(&canary.service));
         }
     }
 
-    /// The instances to scrape in this tick. Call it before [`Self::judge`].
+    /// The instances to scrape in this tick. Call it before [`Self::analyze`].
     pub fn scrape_targets(&mut self, registry: &Registry) -> Vec<ScrapeTarget> {
         let mut targets = Vec::new();
         for (id, tracked) in &mut self.rollouts {
             if tracked.ticks_left == 0
                 && let Some(rollout) = registry.rollouts().get(*id)
-                && rollout.is_judged()
+                && rollout.is_under_analysis()
             {
-                targets.extend(tracked.judge.scrape_targets(registry, rollout));
+                targets.extend(tracked.analyzer.scrape_targets(registry, rollout));
             }
         }
         targets
@@ -139,7 +139,7 @@ impl Controller {
         result: Result<Scrape, ScrapeError>,
     ) {
         if let Some(tracked) = self.rollouts.get_mut(&target.rollout) {
-            tracked.judge.add_scrape(target, at, result);
+            tracked.analyzer.add_scrape(target, at, result);
         }
     }
 
@@ -153,26 +153,30 @@ impl Controller {
         let mut targets = Vec::new();
         for (id, tracked) in &mut self.rollouts {
             if let Some(rollout) = registry.rollouts().get(*id) {
-                targets.extend(tracked.judge.due_queries(rollout, queries, now_ms));
+                targets.extend(tracked.analyzer.due_queries(rollout, queries, now_ms));
             }
         }
         targets
     }
 
-    /// Adds the result of a query, whenever it has arrived. See [`Judge::add_answer`].
-    pub fn add_answer(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
+    /// Adds the result of a query, whenever it has arrived. See [`Analyzer::add_query_result`].
+    pub fn add_query_result(
+        &mut self,
+        target: &QueryTarget,
+        result: Result<[Option<f64>; 2], String>,
+    ) {
         if let Some(tracked) = self.rollouts.get_mut(&target.rollout) {
-            tracked.judge.add_answer(target, result);
+            tracked.analyzer.add_query_result(target, result);
         }
     }
 
-    /// Ends the intervals that are due. `registry` is the one of the tick. `troubled` has the
+    /// Ends the intervals that are due. `registry` is the one of the tick. `alarms` has the
     /// services with alarms. `now_ms` is the wall clock.
-    pub fn judge(
+    pub fn analyze(
         &mut self,
         registry: &Registry,
         poll: &Poll,
-        troubled: &Troubled,
+        alarms: &AlarmsByService,
         now_ms: u64,
     ) -> Vec<Decision> {
         let failed_requests = poll.failed_requests();
@@ -190,36 +194,36 @@ impl Controller {
                 .canaries
                 .iter()
                 .map(|canary| canary.service.as_str());
-            let judge = &mut tracked.judge;
-            if !rollout.is_judged() {
-                judge.add(registry, rollout, &[], now_ms);
+            let analyzer = &mut tracked.analyzer;
+            if !rollout.is_under_analysis() {
+                analyzer.add(registry, rollout, &[], now_ms);
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
                 let causes = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
-                    let cause = failed_requests.cause_of(&canary.service, errors, troubled)?;
+                    let cause = failed_requests.cause_of(&canary.service, errors, alarms)?;
                     // A dependency that is part of this rollout is no external cause, so the
                     // rollout must not wait for it to recover.
                     if rollout.canary(&cause.service).is_some() {
                         return None;
                     }
 
-                    let since_ms = troubled.get(&cause.service)?.since_ms;
+                    let since_ms = alarms.get(&cause.service)?.since_ms;
                     let change = RecentChange::newest(registry, &cause.service, since_ms, now_ms);
                     Some(Dependency { cause, change })
                 });
-                judge.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
-                judge.add(registry, rollout, &period.services, now_ms);
+                analyzer.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
+                analyzer.add(registry, rollout, &period.services, now_ms);
             }
 
-            let (mut next_move, mut finding) = judge.decide(registry, rollout);
-            if next_move == Move::Stay && judge.is_teardown_due(rollout) {
+            let (mut next_move, mut finding) = analyzer.decide(registry, rollout);
+            if next_move == Move::Stay && analyzer.is_teardown_due(rollout) {
                 (next_move, finding) = tear_down(registry, rollout, &mut decisions);
             }
 
             tracked.unsaved_intervals += 1;
-            let must_store = rollout.is_judged() && judge.must_store();
-            if is_news(rollout, next_move, &finding)
-                || must_store
+            let needs_checkpoint = rollout.is_under_analysis() && analyzer.needs_checkpoint();
+            if should_propose_now(rollout, next_move, &finding)
+                || needs_checkpoint
                 || tracked.unsaved_intervals >= MINUTE
             {
                 tracked.unsaved_intervals = 0;
@@ -237,59 +241,59 @@ impl Controller {
         decisions
     }
 
-    /// Takes the calls that [`Self::judge`] has found only in the metrics of instances, so that
+    /// Takes the calls that [`Self::analyze`] has found only in the metrics of instances, so that
     /// they can be shown to operators.
     pub fn take_scraped(&mut self) -> Vec<(ServiceName, GroupName, Load)> {
         self.rollouts
             .values_mut()
-            .flat_map(|tracked| tracked.judge.take_scraped())
+            .flat_map(|tracked| tracked.analyzer.take_scraped())
             .collect()
     }
 
     /// Records why a teardown was refused, for operators. It is tried again after each interval.
-    pub fn teardown_refused(&mut self, id: Revision, reason: &str) {
+    pub fn record_teardown_rejection(&mut self, id: Revision, reason: &str) {
         if let Some(tracked) = self.rollouts.get_mut(&id) {
-            tracked.refusal = Some(Finding::new(Cause::None, reason));
+            tracked.rejection = Some(Finding::new(Cause::None, reason));
         }
     }
 
     /// The reason for the latest decision about a rollout.
     pub fn reason(&self, id: Revision) -> Option<&Reason> {
-        Some(self.rollouts.get(&id)?.judge.reason())
+        Some(self.rollouts.get(&id)?.analyzer.reason())
     }
 
     /// The current checkpoint of a rollout.
     pub fn checkpoint(&self, id: Revision) -> Option<RolloutCheckpoint> {
-        self.rollouts.get(&id).map(Tracked::checkpoint)
+        self.rollouts.get(&id).map(TrackedRollout::checkpoint)
     }
 }
 
-impl Tracked {
+impl TrackedRollout {
     fn new(rollout: &Rollout, history: &History) -> Self {
         Self {
             ticks_left: first_ticks(rollout),
             unsaved_intervals: 0,
-            judge: Judge::new(rollout, history),
+            analyzer: Analyzer::new(rollout, history),
             cursor: Cursor::default(),
-            refusal: None,
+            rejection: None,
         }
     }
 
     fn tick(&mut self, rollout: &Rollout) {
-        if self.judge.follow(rollout) {
+        if self.analyzer.sync_step(rollout) {
             // The first interval of a step starts after its weights are committed. So the step is
             // never shorter than planned.
             self.cursor = Cursor::default();
-            self.refusal = None;
+            self.rejection = None;
             self.ticks_left = first_ticks(rollout);
         }
         self.ticks_left = self.ticks_left.saturating_sub(1);
     }
 
     fn checkpoint(&self) -> RolloutCheckpoint {
-        let mut checkpoint = self.judge.checkpoint();
+        let mut checkpoint = self.analyzer.checkpoint();
         if checkpoint.waits_for.is_none() {
-            checkpoint.waits_for = self.refusal.as_ref().map(finding_to_wire);
+            checkpoint.waits_for = self.rejection.as_ref().map(finding_to_wire);
         }
         checkpoint
     }
@@ -298,7 +302,7 @@ impl Tracked {
 /// The ticks until the first poll of a step. For a judged rollout that poll only records the totals
 /// from which the first interval is counted, so it is made at once.
 fn first_ticks(rollout: &Rollout) -> u32 {
-    if rollout.is_judged() {
+    if rollout.is_under_analysis() {
         0
     } else {
         interval_seconds(&rollout.plan) + 1
@@ -306,7 +310,7 @@ fn first_ticks(rollout: &Rollout) -> u32 {
 }
 
 /// Whether a move must not wait for the next checkpoint.
-fn is_news(rollout: &Rollout, next_move: Move, finding: &Finding) -> bool {
+fn should_propose_now(rollout: &Rollout, next_move: Move, finding: &Finding) -> bool {
     match next_move {
         Move::Stay => false,
         Move::Hold => {

@@ -1,6 +1,6 @@
-//! What a signal can find about one service. `wording` turns these into messages.
+//! What a signal can find about one service. `messages` turns these into messages.
 
-#![allow(missing_docs, reason = "`wording` has the message for every variant")]
+#![allow(missing_docs, reason = "`messages` has the message for every variant")]
 
 use trimtab_load::rate::Fault;
 use trimtab_proto::requests::Status;
@@ -8,7 +8,7 @@ use trimtab_proto::v1::Metric;
 use trimtab_registry::name::{GroupName, InstanceId};
 
 use crate::sides::{Side, Sides};
-use crate::statistics::tally::{Part, Tally};
+use crate::statistics::tally::{Segment, Tally};
 
 /// One fact in a verdict. Rates are from 0 to 1, and durations are in intervals.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,14 +41,14 @@ pub enum Finding {
     FromInstanceMetrics,
     Ignored,
     /// How to allow an intended change. `detail` is a method or a response feature.
-    CanIgnore {
+    SuggestIgnore {
         signal: &'static str,
         detail: Option<String>,
     },
-    CanRaiseThreshold {
+    SuggestHigherThreshold {
         signal: &'static str,
     },
-    CanDrain(InstanceId),
+    SuggestDrain(InstanceId),
     /// A previous leader's finding. Checkpoints only contain the message.
     Stored(String),
 }
@@ -93,9 +93,9 @@ pub enum Errors {
         limit: f64,
     },
     UpperBound(Tally),
-    WithinThresholdWithout(Part),
+    WithinThresholdWithout(Segment),
     WithinNoise,
-    OutlierExcluded(Part),
+    OutlierExcluded(Segment),
     ColdStartsExcluded(u64),
 }
 
@@ -109,12 +109,12 @@ pub struct Rates {
 /// Findings about latency, resource usage and other averages.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Mean {
-    Beyond(Quantity, Metric),
-    /// Qualifies the preceding [`Mean::Beyond`].
+    ExceedsThreshold(Quantity, Metric),
+    /// Qualifies the preceding [`Mean::ExceedsThreshold`].
     Caveat(Caveat),
     Skipped(Quantity, Caveat),
-    Excused(Quantity, Caveat),
-    Passes(Quantity, Caveat),
+    Tolerated(Quantity, Caveat),
+    Pass(Quantity, Caveat),
     RareMethods(Vec<String>),
 }
 
@@ -128,7 +128,7 @@ pub enum Quantity {
     ResponseSize(String),
     InFlight,
     Cpu,
-    Level(&'static str),
+    Gauge(&'static str),
     PerRequest(String),
     ErrorRate(String),
     Query(String),
@@ -138,11 +138,11 @@ pub enum Quantity {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Caveat {
     Noise,
-    Without(Part),
+    Without(Segment),
     RequestMix,
     SlowInstance {
         instance: InstanceId,
-        own_ms: f64,
+        instance_ms: f64,
         others_ms: f64,
     },
     OnlySlowestInstance,
@@ -158,16 +158,16 @@ pub enum Caveat {
 /// Findings about sampled responses.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    Lost {
+    MissingFeature {
         method: String,
         feature: String,
-        lacking: Option<Sides<f64>>,
+        missing: Option<Sides<f64>>,
         samples: f64,
         status: Status,
     },
-    AlsoLost(Vec<String>),
+    AlsoMissing(Vec<String>),
     MayBeErrors,
-    LostByInstance {
+    MissingOnInstance {
         instance: InstanceId,
         method: String,
         feature: String,
@@ -184,7 +184,7 @@ pub enum Response {
 /// Findings about both releases together, with the canary at `share` basis points.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Service {
-    BeyondBaseline { share: u32, metric: Metric },
+    WorseThanBaseline { share: u32, metric: Metric },
     Outage { share: u32, failures: Tally },
     Overruled,
 }
@@ -194,7 +194,7 @@ pub enum Service {
 pub enum Control {
     Unsuccessful(Sides<f64>),
     Slow { ms: Sides<f64> },
-    Lost { method: String, feature: String },
+    MissingFeature { method: String, feature: String },
     HarmfulStepBack { before: f64, after: f64 },
 }
 
@@ -207,7 +207,7 @@ pub enum NoData {
     TrafficDropped {
         requests: u64,
         intervals: u32,
-        usual: f64,
+        baseline: f64,
     },
     NoCanaryRequests {
         excluded: u64,
@@ -228,7 +228,7 @@ pub enum NoData {
     },
     TooFewIntervals,
     JustSteppedBack,
-    BakeNotOver,
+    BakeInProgress,
     NoBaseline {
         needed: f64,
     },
@@ -240,33 +240,33 @@ pub enum NoData {
     NoOutgoingReports(Box<NoData>),
     /// The release without `--metrics`, or `None` if both lack it.
     NoMetrics(Option<Side>),
-    Scrape(ScrapeProblem),
-    UnusableCounts(Option<ScrapeProblem>),
+    Scrape(ScrapeFailure),
+    UnusableCounts(Option<ScrapeFailure>),
     NoLatencySeries,
     NoCpuSeries,
     NoOutgoingSeries,
-    NoLevelSeries,
+    NoGaugeSeries,
     UnequalLoad(f64),
     StillCompiling,
-    Query(String, QueryProblem),
+    Query(String, QueryError),
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum MetricsGap {
     NotConfigured,
-    Scrape(ScrapeProblem),
+    Scrape(ScrapeFailure),
     OnlyProbes,
     NoRequestSeries,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum ScrapeProblem {
+pub enum ScrapeFailure {
     CountersReset(InstanceId),
     Unreadable(InstanceId, String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum QueryProblem {
+pub enum QueryError {
     Undefined,
     Failed(String),
     Empty(GroupName),

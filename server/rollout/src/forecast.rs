@@ -6,9 +6,9 @@ use trimtab_registry::rollout::{Canary, IfNoData, Rollout};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
+use crate::analyzer::Analyzer;
 use crate::health;
-use crate::judge::Judge;
-use crate::signals::counts::quiet;
+use crate::signals::counts::low_traffic;
 use crate::step::{self, SETTLING, Step};
 
 /// The number of recent minutes over which the request rate is averaged.
@@ -51,12 +51,12 @@ impl Forecast {
         let step = Step::new(&bake.plan, bake.step.unwrap_or_default());
         let traffic = Traffic {
             rate: request_rate(history, canary, now_ms),
-            share: step.part(),
+            share: step.fraction(),
             seconds: bake.plan.bake_seconds.into(),
         };
 
         let mut warnings = Vec::new();
-        if !Judge::new(bake, history).has_baseline() {
+        if !Analyzer::new(bake, history).has_baseline() {
             warnings.extend(missing_baseline(bake, &step, &traffic));
         }
         if !step.relies_on_baseline {
@@ -80,7 +80,7 @@ impl Traffic {
             return format!(
                 "no recent traffic to {service} is on record. A verdict needs at least {} requests \
                  to {group}",
-                quiet::REQUESTS_MIN
+                low_traffic::REQUESTS_MIN
             );
         }
 
@@ -90,11 +90,11 @@ impl Traffic {
             "at {:.1} req/s, {group} will receive about {requests:.0} requests",
             self.rate
         );
-        if requests < quiet::REQUESTS_MIN {
+        if requests < low_traffic::REQUESTS_MIN {
             return format!(
                 "{expected}. A verdict needs {}, which will take about {}",
-                quiet::REQUESTS_MIN,
-                minutes(quiet::REQUESTS_MIN / canary_rate)
+                low_traffic::REQUESTS_MIN,
+                minutes(low_traffic::REQUESTS_MIN / canary_rate)
             );
         }
         if step.relies_on_baseline {
@@ -103,7 +103,7 @@ impl Traffic {
                  baseline's error rate or three times its latency"
             );
         }
-        if requests >= quiet::QUIET_REQUESTS {
+        if requests >= low_traffic::FULL_ANALYSIS_REQUESTS {
             return format!("{expected}, which is enough for a full comparison");
         }
 
@@ -112,9 +112,9 @@ impl Traffic {
             "{expected}, so an error rate of {:.1}% could go unnoticed. A full comparison needs \
              --for {}",
             100.0 * 3.0 / requests,
-            minutes(quiet::QUIET_REQUESTS / canary_rate)
+            minutes(low_traffic::FULL_ANALYSIS_REQUESTS / canary_rate)
         );
-        let percent = (100.0 * self.share * quiet::QUIET_REQUESTS / requests).ceil();
+        let percent = (100.0 * self.share * low_traffic::FULL_ANALYSIS_REQUESTS / requests).ceil();
         if percent <= 50.0 {
             summary += &format!(" or a share of {percent}%");
         }
@@ -158,11 +158,11 @@ fn missing_baseline(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<St
 }
 
 fn uneven_load(service: &Service, canary: &Canary, share: f64) -> Option<String> {
-    let own = service.capacity_of(std::slice::from_ref(&canary.group)) as f64;
+    let canary_capacity = service.capacity_of(std::slice::from_ref(&canary.group)) as f64;
     let control = service.capacity_of(&canary.controls) as f64;
-    let ratio = (share / own) / ((1.0 - share) / control);
+    let ratio = (share / canary_capacity) / ((1.0 - share) / control);
 
-    (own > 0.0 && ratio > LOAD_RATIO_MAX).then(|| {
+    (canary_capacity > 0.0 && ratio > LOAD_RATIO_MAX).then(|| {
         format!(
             "each instance of {} has {ratio:.1} times the load of one of {}, which can make it look \
              slower. Start more instances or lower its share",

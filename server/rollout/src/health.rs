@@ -9,7 +9,7 @@ mod control;
 mod successes;
 
 use prost::Message;
-use trimtab_load::rate::{FAILED_MIN, Fault, LATENCY_ALARM, clearly_exceeds};
+use trimtab_load::rate::{FAILURES_MIN, Fault, LATENCY_ALARM_THRESHOLD, significantly_exceeds};
 use trimtab_load::summary::Summary;
 use trimtab_load::table::Row;
 use trimtab_load::threshold::Threshold;
@@ -31,7 +31,7 @@ use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::{MINUTE, Phase, SETTLING, interval_seconds};
 
 /// The failure rate of the whole service, against its baseline.
-const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
+const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
 
 /// A quarter of a minute, in intervals. The service is worse if it is beyond a threshold in each
 /// quarter of the last minute, or in each of the last three minutes.
@@ -74,8 +74,8 @@ pub(crate) struct State {
     control_problem: Option<control::Unsuccessful>,
     /// The recent calls of both releases that had no success.
     #[prost(message, required, tag = "6")]
-    recent_harm: Tally,
-    /// The value of `recent_harm` when this step began, if the step is a step back.
+    recent_unsuccessful: Tally,
+    /// The value of `recent_unsuccessful` when this step began, if the step is a step back.
     #[prost(message, optional, tag = "7")]
     before_step_back: Option<Tally>,
     /// The length of the intervals that `successes` counts in.
@@ -113,7 +113,7 @@ impl Health {
     ) -> Self {
         let seconds = interval_seconds(plan);
         let mut state = stored.unwrap_or_else(|| State {
-            baseline: Baseline::from_history(before, seconds, SERVICE_FAILURES),
+            baseline: Baseline::from_history(before, seconds, SERVICE_ERROR_THRESHOLD),
             ..State::default()
         });
 
@@ -133,11 +133,11 @@ impl Health {
     }
 
     pub(crate) fn has_baseline(&self) -> bool {
-        self.state.baseline.failed.is_some()
+        self.state.baseline.error_rate.is_some()
     }
 
-    pub(crate) fn begin_step(&mut self, is_step_back: bool) {
-        self.state.before_step_back = is_step_back.then_some(self.state.recent_harm);
+    pub(crate) fn start_step(&mut self, is_step_back: bool) {
+        self.state.before_step_back = is_step_back.then_some(self.state.recent_unsuccessful);
         self.state.step_failures = Tally::default();
         self.window.clear();
     }
@@ -155,9 +155,9 @@ impl Health {
         // A single visitor can cause any number of 429s, just like 404s. So overload statuses do
         // not count as faults of the whole service.
         let faults = |side, fault, settings: &Settings| {
-            let is_left_out =
+            let is_excluded =
                 |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
-            interval.sides[side].faults(fault, context.ready[side].len() > 1, is_left_out)
+            interval.sides[side].faults(fault, context.ready[side].len() > 1, is_excluded)
         };
         let failed = Sides::from_fn(|side| faults(side, Fault::Failure, &self.settings.failures));
 
@@ -165,24 +165,28 @@ impl Health {
             let sample = &interval.sides[side];
             let outliers = &mut self.outliers[side];
             let failures = &failed[side];
-            outliers.add(failures, sample.unnamed_requests(), &context.ready[side]);
+            outliers.add(
+                failures,
+                sample.unattributed_requests(),
+                &context.ready[side],
+            );
             // A call that found its release unreachable went to the other release, so it has not
             // failed for the service.
             let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
-            failures.all - outliers.part_of(failures) - unreachable
+            failures.all - outliers.outlier_tally(failures) - unreachable
         });
         let unsuccessful = Sides::from_fn(|side| {
             // Count requests when they start. After a shift, a release's errors are reported
             // right away, but its successful streams only when they complete.
-            let mut faults = faults(side, Fault::NoSuccess, &self.settings.successes);
+            let mut faults = faults(side, Fault::Unsuccessful, &self.settings.successes);
             let opened = interval.sides[side].opened.round();
             faults.all.requests = (faults.all.requests + opened).max(faults.all.total);
             faults
         });
 
-        if self.is_usual_time(context) {
+        if self.is_baseline_period(context) {
             let control = &interval.sides.control;
-            self.state.baseline.add_first_requests(
+            self.state.baseline.add_initial_requests(
                 context.clock.added,
                 failures.control,
                 unsuccessful.control.all,
@@ -193,7 +197,7 @@ impl Health {
         let baseline = &self.state.baseline;
         let sides = Sides::from_fn(|side| Values {
             failures: failures[side],
-            latency: baseline.latency_of(&interval.sides[side].table, &self.settings.latency),
+            latency: baseline.weighted_latency(&interval.sides[side].table, &self.settings.latency),
         });
 
         let mut all = Values::sum([sides.canary, sides.control].into_iter());
@@ -227,7 +231,7 @@ impl Health {
         // An outage that began within the last minute hardly shows in the mean of that minute. So
         // the last quarter is used if it is worse.
         let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.unsuccessful(count));
-        self.state.recent_harm = if quarter.mean() > minute.mean() {
+        self.state.recent_unsuccessful = if quarter.mean() > minute.mean() {
             quarter
         } else {
             minute
@@ -236,9 +240,9 @@ impl Health {
         if self.window.last(SETTLING).len() == SETTLING as usize {
             self.state.before_step_back = None;
             let minutes = self.last(SETTLING).failures;
-            let has_all_requests = context.step.phase == Phase::Shipped;
+            let has_all_requests = context.step.phase == Phase::FullTraffic;
             let baseline = &mut self.state.baseline;
-            if baseline.forget_outage(minutes, SERVICE_FAILURES, has_all_requests) {
+            if baseline.discard_outage(minutes, SERVICE_ERROR_THRESHOLD, has_all_requests) {
                 self.state.step_failures = minutes;
             }
         }
@@ -250,7 +254,7 @@ impl Health {
 
     /// Whether the calls of the control may add to the baseline. At a larger share, harm that the
     /// canary does to the control would become the baseline. A step back has such harm too.
-    fn is_usual_time(&self, context: &Context<'_>) -> bool {
+    fn is_baseline_period(&self, context: &Context<'_>) -> bool {
         let step = context.step;
         if context.rollout.is_bake() {
             // Like a rollout's first step, this is the deploy's only chance to observe the control.
@@ -265,7 +269,7 @@ impl Health {
     /// The answer of the signal `service`.
     pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
         let recent = self.assess_recent(context);
-        if recent.classification == Classification::Passes && context.is_time_over() {
+        if recent.classification == Classification::Pass && context.is_step_time_elapsed() {
             return self.assess_bake(context).unwrap_or(recent);
         }
         recent
@@ -285,7 +289,7 @@ impl Health {
         }
 
         let metrics = self.metrics(values);
-        let finding = Service::BeyondBaseline {
+        let finding = Service::WorseThanBaseline {
             share: context.step.share,
             metric: metrics
                 .iter()
@@ -300,20 +304,20 @@ impl Health {
 
     /// Looks for a significant difference from the baseline.
     fn assess_recent(&self, context: &Context<'_>) -> Assessment {
-        if self.state.baseline.failed.is_none() {
+        if self.state.baseline.error_rate.is_none() {
             return self.assess_without_baseline(context);
         }
-        if context.rollout.is_service_overruled {
-            return Assessment::new(Classification::NotJudged, Service::Overruled);
+        if context.rollout.is_service_hold_overridden {
+            return Assessment::new(Classification::Skipped, Service::Overruled);
         }
 
         let worse = self
-            .find_lasting_excess(context, MINUTE, QUARTER)
-            .or_else(|| self.find_lasting_excess(context, SETTLING, MINUTE))
+            .find_sustained_excess(context, MINUTE, QUARTER)
+            .or_else(|| self.find_sustained_excess(context, SETTLING, MINUTE))
             .or_else(|| {
                 // Without a control, no other signal accumulates a low-traffic service's errors.
                 let third = self.window.iter().len() as u32 / 3;
-                let is_due = context.step.phase == Phase::Shipped && third > MINUTE;
+                let is_due = context.step.phase == Phase::FullTraffic && third > MINUTE;
                 is_due.then(|| self.find_excess(context, 3 * third, third))?
             });
         let recent_excess = || {
@@ -324,7 +328,7 @@ impl Health {
         let assessment = if let Some(worse) = worse {
             Assessment::new(Classification::ServiceWorse, worse)
         } else if let Some(excess) = recent_excess() {
-            Assessment::new(Classification::ServiceUnsettled, excess)
+            Assessment::new(Classification::ServiceUnstable, excess)
         } else {
             Assessment::default()
         };
@@ -343,12 +347,12 @@ impl Health {
         let finding = NoData::NoBaseline {
             needed: REQUESTS_MIN,
         };
-        Assessment::new(Classification::NotJudged, finding)
+        Assessment::new(Classification::Skipped, finding)
     }
 
     /// The release that was beyond the thresholds of the baseline throughout the last minute, if
     /// the other one had calls and was within them.
-    pub(crate) fn only_side_beyond(&self, context: &Context<'_>) -> Option<Side> {
+    pub(crate) fn only_degraded_side(&self, context: &Context<'_>) -> Option<Side> {
         // The first minute after a step back still has calls from the earlier shares. So the
         // comparison waits until the last minute is free of them.
         let is_comparable =
@@ -369,7 +373,8 @@ impl Health {
                 && other.failures.requests > 0.0
                 && !exceeds_threshold(other)
         })?;
-        self.lasts_a_minute(side, exceeds_threshold).then_some(side)
+        self.persists_for_a_minute(side, exceeds_threshold)
+            .then_some(side)
     }
 
     /// Whether only the control was recently beyond the thresholds, significantly or not.
@@ -393,11 +398,11 @@ impl Health {
         }
 
         let failures = self.last(SETTLING).failures;
-        let fails_most = |failures: Tally| failures.total > failures.requests / 2.0;
-        let is_outage = failures.total >= FAILED_MIN as f64
-            && fails_most(failures)
+        let is_mostly_failing = |failures: Tally| failures.total > failures.requests / 2.0;
+        let is_outage = failures.total >= FAILURES_MIN as f64
+            && is_mostly_failing(failures)
             && context.elapsed >= MINUTE
-            && fails_most(self.last(MINUTE).failures);
+            && is_mostly_failing(self.last(MINUTE).failures);
         is_outage.then_some(Service::Outage {
             share: context.step.share,
             failures,
@@ -405,7 +410,7 @@ impl Health {
     }
 
     /// Like [`Self::find_excess`], but `None` until the window has `count` intervals.
-    fn find_lasting_excess(
+    fn find_sustained_excess(
         &self,
         context: &Context<'_>,
         count: u32,
@@ -421,9 +426,9 @@ impl Health {
     /// part of them. A part has `length` intervals.
     fn find_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<Service> {
         let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
-        let parts: Vec<_> = periods
+        let chunks: Vec<_> = periods
             .chunks(length as usize)
-            .map(|part| self.metrics(Values::sum(part.iter().copied())))
+            .map(|chunk| self.metrics(Values::sum(chunk.iter().copied())))
             .collect();
 
         let all = self.last(count);
@@ -432,17 +437,17 @@ impl Health {
             .into_iter()
             .enumerate()
             .find(|(index, metric)| {
-                let is_clear = metric.unit() != MetricUnit::Ratio
-                    || clearly_exceeds(
+                let is_significant = metric.unit() != MetricUnit::Ratio
+                    || significantly_exceeds(
                         all.failures.total,
                         metric.threshold() * all.failures.requests,
                     );
                 metric.exceeds_threshold
-                    && is_clear
-                    && parts.iter().all(|part| part[*index].exceeds_threshold)
+                    && is_significant
+                    && chunks.iter().all(|chunk| chunk[*index].exceeds_threshold)
             })?;
 
-        Some(Service::BeyondBaseline {
+        Some(Service::WorseThanBaseline {
             share: context.step.share,
             metric,
         })
@@ -466,7 +471,7 @@ impl Health {
             "failure rate",
             MetricUnit::Ratio,
             values.failures,
-            baseline.failed,
+            baseline.error_rate,
             self.failure_threshold(),
         );
         let latency = compare(
@@ -481,12 +486,12 @@ impl Health {
 
     fn failure_threshold(&self) -> Option<Threshold> {
         let settings = &self.settings.failures;
-        (!settings.is_ignored).then(|| SERVICE_FAILURES.at_least(settings.threshold))
+        (!settings.is_ignored).then(|| SERVICE_ERROR_THRESHOLD.at_least(settings.threshold))
     }
 
     fn latency_threshold(&self) -> Option<Threshold> {
         let settings = &self.settings.latency;
-        (!settings.is_ignored).then(|| LATENCY_ALARM.at_least(settings.threshold))
+        (!settings.is_ignored).then(|| LATENCY_ALARM_THRESHOLD.at_least(settings.threshold))
     }
 
     /// The calls of both releases without a success, in the last `count` intervals.
@@ -503,7 +508,7 @@ impl Health {
 
     /// Whether a release had a problem throughout the last minute, as opposed to a short pause or a
     /// few requests left over from an earlier share.
-    fn lasts_a_minute(&self, side: Side, has_problem: impl Fn(Values) -> bool) -> bool {
+    fn persists_for_a_minute(&self, side: Side, has_problem: impl Fn(Values) -> bool) -> bool {
         let quarters = (0..MINUTE).step_by(QUARTER as usize).map(move |start| {
             let periods = self.window.last(start + QUARTER).skip(start as usize);
             Values::sum(periods.map(|period| period.sides[side]))
@@ -522,8 +527,8 @@ impl Health {
 }
 
 impl Values {
-    fn sum(parts: impl Iterator<Item = Values>) -> Values {
-        parts.fold(Values::default(), |sum, values| Values {
+    fn sum(chunks: impl Iterator<Item = Values>) -> Values {
+        chunks.fold(Values::default(), |sum, values| Values {
             failures: sum.failures + values.failures,
             latency: sum.latency + values.latency,
         })

@@ -16,9 +16,9 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::rollout::Canary;
 
-use crate::queries::Answer;
+use crate::queries::QueryResult;
 use crate::sides::{Side, Sides};
-use crate::statistics::tally::{Breakdown, Tally, instance_part};
+use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 
 /// An estimate assumes at least this coverage, so that it never divides by zero.
 const COVERAGE_MIN: f64 = 0.001;
@@ -31,7 +31,7 @@ pub(crate) struct Interval {
     pub(crate) no_instance: u64,
     pub(crate) origin: Origin,
     /// The windows of queries that have ended.
-    pub(crate) answers: Vec<Answer>,
+    pub(crate) query_results: Vec<QueryResult>,
     /// The methods that only the canary has compressed so far.
     pub(crate) newly_compressed: Vec<String>,
     /// The calls that each release has reported as a caller, by the called service.
@@ -64,7 +64,7 @@ pub(crate) struct Sample {
     /// The part of the release's calls that was counted. It is below 1 if scrapes are missing.
     pub(crate) coverage: f64,
     /// The failures of cold starts that were removed. The table still has them.
-    pub(crate) cold_failures: u64,
+    pub(crate) cold_start_failures: u64,
     /// How many more calls have begun than ended. A call is reported when it ends, so after a
     /// change of the weights, the streams of the old shares are reported for minutes.
     pub(crate) opened: f64,
@@ -76,8 +76,8 @@ pub(crate) fn groups(canary: &Canary) -> Sides<&[GroupName]> {
 }
 
 /// The faults among the calls of a row.
-pub(crate) fn faults_of(row: &Row, fault: Fault) -> Tally {
-    let is_counted = row.status.outcome() != Outcome::Cancelled;
+pub(crate) fn row_faults(row: &Row, fault: Fault) -> Tally {
+    let is_counted = row.status.outcome() != Outcome::Canceled;
     Tally::new(fault.includes(row.status).into(), is_counted.into()) * row.sums.requests as f64
 }
 
@@ -138,7 +138,7 @@ impl Interval {
         let mut scraped = Vec::new();
         for side in Side::BOTH {
             if let [group] = groups(canary)[side] {
-                let load = self.sides[side].estimate_whole_load();
+                let load = self.sides[side].estimate_total_load();
                 scraped.push((canary.service.clone(), group.clone(), load));
             }
         }
@@ -176,28 +176,28 @@ impl Sample {
     }
 
     /// The faults of all calls, of each set of sticky users, and of each instance if the release
-    /// `has_several`. The rows of the table for which `is_left_out` holds do not count.
+    /// `has_multiple_instances`. The rows of the table for which `is_excluded` holds do not count.
     pub(crate) fn faults(
         &self,
         fault: Fault,
-        has_several: bool,
-        is_left_out: impl Fn(&str, &Row) -> bool,
+        has_multiple_instances: bool,
+        is_excluded: impl Fn(&str, &Row) -> bool,
     ) -> Breakdown {
         let mut faults = Breakdown::default();
-        let mut left_out = Tally::default();
+        let mut excluded = Tally::default();
         for (method, rows) in self.table.methods() {
             for row in rows {
-                if is_left_out(method, row) {
-                    left_out += faults_of(row, fault);
+                if is_excluded(method, row) {
+                    excluded += row_faults(row, fault);
                 } else {
-                    faults.count(row.set, faults_of(row, fault));
+                    faults.count(row.set, row_faults(row, fault));
                 }
             }
         }
 
         let all = Tally::from(fault.rate(&self.load));
-        faults.all = all - left_out;
-        if !has_several {
+        faults.all = all - excluded;
+        if !has_multiple_instances {
             return faults;
         }
 
@@ -211,13 +211,13 @@ impl Sample {
                 reported.total * kept_faults,
                 reported.requests * kept_requests,
             );
-            faults.parts.insert(instance_part(id), kept);
+            faults.segments.insert(instance_segment(id), kept);
         }
         faults
     }
 
     /// Scales the calls of the scraped instances up to all instances of the release.
-    fn estimate_whole_load(&self) -> Load {
+    fn estimate_total_load(&self) -> Load {
         let load = &self.load;
         let factor = 1.0 / self.coverage.max(COVERAGE_MIN);
         let scale = |count: u64| (count as f64 * factor).round() as u64;
@@ -232,11 +232,11 @@ impl Sample {
     }
 
     /// The calls whose instance was not named, if that is the usual case for this service.
-    pub(crate) fn unnamed_requests(&self) -> f64 {
+    pub(crate) fn unattributed_requests(&self) -> f64 {
         let named: u64 = self.instances.values().map(|load| load.requests).sum();
-        let unnamed = self.load.requests.saturating_sub(named);
-        if unnamed > self.load.successes() / 2 {
-            unnamed as f64
+        let unattributed = self.load.requests.saturating_sub(named);
+        if unattributed > self.load.successes() / 2 {
+            unattributed as f64
         } else {
             0.0
         }

@@ -2,15 +2,16 @@
 //!
 //! There is no clock, no I/O and no randomness. Time is counted in ticks and judged intervals.
 //!
-//! [`Controller`] turns the totals of all replicas into the calls of each interval. A [`Judge`] for
+//! [`Controller`] turns the totals of all replicas into the calls of each interval. A [`Analyzer`] for
 //! each rollout compares them by the table of signals in `signals.rs`, and looks the answers up in
 //! the table of moves in `moves.rs`. The registry applies the move. Signals return typed
-//! [`finding`]s and the table a typed [`reason`], which `wording.rs` turns into messages.
+//! [`finding`]s and the table a typed [`reason`], which `messages.rs` turns into messages.
 //!
 //! docs/concepts/canary-analysis.md describes the rules for users, and docs/internals/statistics.md the
 //! statistics.
 
 mod analysis;
+mod analyzer;
 mod assessment;
 mod checkpoint;
 mod clock;
@@ -19,7 +20,7 @@ pub mod finding;
 mod forecast;
 mod health;
 mod interval;
-mod judge;
+mod messages;
 mod metrics;
 mod moves;
 mod queries;
@@ -30,12 +31,11 @@ mod signals;
 mod statistics;
 mod step;
 mod warm_up;
-mod wording;
 
-pub use checkpoint::{cause_to_wire, is_of_current_step, stored_checkpoint, watches_service};
+pub use analyzer::Analyzer;
+pub use checkpoint::{cause_to_wire, is_for_current_step, monitors_service, stored_checkpoint};
 pub use controller::{Controller, Decision, TICK};
 pub use forecast::Forecast;
-pub use judge::Judge;
 pub use metrics::ScrapeTarget;
 pub use queries::{Queries, Query, QueryTarget, check_queries};
 pub use signals::options::{check_options, signal_rules};

@@ -22,20 +22,20 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Canary, Rollout};
 use trimtab_registry::service::Service;
 
-use self::instance::Scraped;
-use self::release::Release;
+use self::instance::InstanceScrapes;
+use self::release::ReleaseMetrics;
 use crate::interval::{Interval, Origin, Sample, groups};
 use crate::sides::{Side, Sides};
 use crate::step::{MINUTE, Step};
 
 /// Callers see failures that servers cannot see, so their reports are preferred. The reports are
-/// used if they have `REPORTED_PART_MIN` of the served calls, or `REPORTED_REQUESTS_MIN` calls in each
+/// used if they have `REPORTED_FRACTION_MIN` of the served calls, or `REPORTED_REQUESTS_MIN` calls in each
 /// interval. That many calls are enough for the proof of a default bake.
-const REPORTED_PART_MIN: f64 = 0.25;
+const REPORTED_FRACTION_MIN: f64 = 0.25;
 const REPORTED_REQUESTS_MIN: f64 = 10.0;
 
 /// Instances that have left keep their metrics, up to this number of instances in all.
-const REMEMBERED_MAX: usize = 4 * INSTANCES_MAX;
+const TRACKED_INSTANCES_MAX: usize = 4 * INSTANCES_MAX;
 
 /// An instance to scrape now. It is not named again until its result is added.
 #[derive(Clone, Debug)]
@@ -49,12 +49,12 @@ pub struct ScrapeTarget {
     pub counters: Vec<Selector>,
     /// Whether the last scrape of the instance was slow or large. Such a scrape must not delay the
     /// others.
-    pub is_costly: bool,
+    pub is_expensive: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Metrics {
-    instances: BTreeMap<InstanceId, Scraped>,
+    instances: BTreeMap<InstanceId, InstanceScrapes>,
     ready: Sides<usize>,
     methods: Methods,
     last_minute: Window<Sides<Traffic>>,
@@ -90,7 +90,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn begin_step(&mut self) {
+    pub(crate) fn start_step(&mut self) {
         self.intervals = 0;
     }
 
@@ -106,7 +106,7 @@ impl Metrics {
         rollout: &Rollout,
         index: usize,
     ) -> Vec<ScrapeTarget> {
-        let mut chosen = Vec::new();
+        let mut selected = Vec::new();
         for side in Side::BOTH {
             let groups = groups(&rollout.canaries[index])[side];
             let is_ready = |instance: &&Arc<Instance>| {
@@ -122,9 +122,9 @@ impl Metrics {
                 !self
                     .instances
                     .get(instance.id())
-                    .is_some_and(|known| known.is_chosen)
+                    .is_some_and(|scrapes| scrapes.is_selected)
             });
-            chosen.extend(
+            selected.extend(
                 ready
                     .into_iter()
                     .take(INSTANCES_MAX)
@@ -132,31 +132,31 @@ impl Metrics {
             );
         }
 
-        let has_room = self.instances.len() < REMEMBERED_MAX;
-        self.instances.retain(|id, known| {
-            let found = chosen.iter().find(|(_, instance)| instance.id() == id);
-            known.is_chosen = found.is_some();
+        let has_capacity = self.instances.len() < TRACKED_INSTANCES_MAX;
+        self.instances.retain(|id, scrapes| {
+            let found = selected.iter().find(|(_, instance)| instance.id() == id);
+            scrapes.is_selected = found.is_some();
             match found {
-                Some((side, _)) => *side == known.side,
-                None => has_room && known.has_metrics(),
+                Some((side, _)) => *side == scrapes.side,
+                None => has_capacity && scrapes.has_metrics(),
             }
         });
 
         let mut targets = Vec::new();
         let counters = Selector::parse_all(&rollout.plan.counters).unwrap_or_default();
-        for (side, instance) in chosen {
-            let known = self
+        for (side, instance) in selected {
+            let scrapes = self
                 .instances
                 .entry(instance.id().clone())
-                .or_insert_with(|| Scraped::new(side));
-            if !known.is_pending {
-                known.is_pending = true;
+                .or_insert_with(|| InstanceScrapes::new(side));
+            if !scrapes.is_pending {
+                scrapes.is_pending = true;
                 targets.push(ScrapeTarget {
                     rollout: rollout.id,
                     service: index,
                     instance: Arc::clone(instance),
                     counters: counters.clone(),
-                    is_costly: known.is_costly,
+                    is_expensive: scrapes.is_expensive,
                 });
             }
         }
@@ -169,15 +169,15 @@ impl Metrics {
         at: Duration,
         result: Result<Scrape, ScrapeError>,
     ) {
-        if let Some(known) = self.instances.get_mut(target.instance.id()) {
-            known.is_pending = false;
-            known.is_costly = target.is_costly;
-            known.add(at, result, &mut self.methods);
+        if let Some(scrapes) = self.instances.get_mut(target.instance.id()) {
+            scrapes.is_pending = false;
+            scrapes.is_expensive = target.is_expensive;
+            scrapes.add(at, result, &mut self.methods);
         }
     }
 
     /// Ends an interval. If callers report too few calls, the calls that the instances have counted
-    /// take their place. The two counts are never added. `has_begun` says whether all callers use
+    /// take their place. The two counts are never added. `has_started` says whether all callers use
     /// the weights of this step, and `seconds` is the length of the interval.
     pub(crate) fn fill(
         &mut self,
@@ -185,7 +185,7 @@ impl Metrics {
         load: &ServiceLoad,
         canary: &Canary,
         step: &Step,
-        (has_begun, seconds): (bool, f64),
+        (has_started, seconds): (bool, f64),
     ) {
         self.intervals = self.intervals.saturating_add(1);
         if self.instances.is_empty() {
@@ -193,10 +193,10 @@ impl Metrics {
             return;
         }
 
-        let shares = Sides::new(step.part(), 1.0 - step.part());
+        let shares = Sides::new(step.fraction(), 1.0 - step.fraction());
         let mut traffic =
             Sides::from_fn(|side| Traffic::reported(load, groups(canary)[side], shares[side]));
-        if !has_begun && let Some(before) = self.last_minute.iter().last() {
+        if !has_started && let Some(before) = self.last_minute.iter().last() {
             // Some callers still use the earlier weights, so a release may get the higher of its
             // two shares.
             for side in Side::BOTH {
@@ -205,14 +205,14 @@ impl Metrics {
         }
 
         let mut served = Sides::<Sample>::default();
-        for (id, known) in &mut self.instances {
-            let release_traffic = &mut traffic[known.side];
-            let ready = self.ready[known.side].max(1) as f64;
-            let (requests, covered) = known.end_interval(release_traffic.reported / ready);
+        for (id, scrapes) in &mut self.instances {
+            let release_traffic = &mut traffic[scrapes.side];
+            let ready = self.ready[scrapes.side].max(1) as f64;
+            let (requests, covered) = scrapes.end_interval(release_traffic.reported / ready);
             release_traffic.served.merge(&requests);
             release_traffic.seconds += covered;
-            served[known.side].coverage += covered / seconds / ready;
-            served[known.side].add_served(id, &requests);
+            served[scrapes.side].coverage += covered / seconds / ready;
+            served[scrapes.side].add_served(id, &requests);
         }
         self.last_minute.push(traffic);
         self.use_served_if_unreported(interval, served);
@@ -223,13 +223,13 @@ impl Metrics {
     fn use_served_if_unreported(&self, interval: &mut Interval, mut served: Sides<Sample>) {
         // A new canary may have no series of calls before its first call. So the canary only has to
         // answer scrapes, while the control must count calls.
-        let any_instance = |side, is_usable: fn(&Scraped) -> bool| {
+        let any_instance = |side, is_usable: fn(&InstanceScrapes) -> bool| {
             self.instances
                 .values()
-                .any(|known| known.side == side && is_usable(known))
+                .any(|scrapes| scrapes.side == side && is_usable(scrapes))
         };
-        if !any_instance(Side::Canary, Scraped::has_answered)
-            || !any_instance(Side::Control, Scraped::counts_requests)
+        if !any_instance(Side::Canary, InstanceScrapes::has_responded)
+            || !any_instance(Side::Control, InstanceScrapes::counts_requests)
         {
             return;
         }
@@ -238,32 +238,32 @@ impl Metrics {
         let mut served_requests = 0.0;
         for side in Side::BOTH {
             let traffic = &minute[side];
-            if probes::may_be_most(&traffic.served, traffic.seconds) {
+            if probes::may_be_mostly_probes(&traffic.served, traffic.seconds) {
                 served[side] = Sample::default();
             } else {
                 served_requests += traffic.served.requests() as f64 * self.scale(side);
             }
         }
 
-        let enough = (REPORTED_PART_MIN * served_requests)
+        let enough = (REPORTED_FRACTION_MIN * served_requests)
             .min(REPORTED_REQUESTS_MIN * self.last_minute.iter().len() as f64);
-        let lacks =
+        let is_underreported =
             |count: fn(&Traffic) -> f64| count(&minute.canary) + count(&minute.control) < enough;
-        if lacks(|traffic| traffic.reported) {
+        if is_underreported(|traffic| traffic.reported) {
             interval.use_served(Origin::Instances, served);
-        } else if lacks(|traffic| traffic.with_methods) {
+        } else if is_underreported(|traffic| traffic.with_methods) {
             interval.use_served(Origin::Both, served);
         }
     }
 
     /// The metrics of both releases in the last minutes of this step.
-    pub(crate) fn releases(&self, step: &Step) -> Sides<Release> {
+    pub(crate) fn releases(&self, step: &Step) -> Sides<ReleaseMetrics> {
         Sides::from_fn(|side| {
             let instances = self
                 .instances
                 .iter()
-                .filter(|(_, known)| known.side == side);
-            Release::new(instances, self.intervals.min(step.intervals))
+                .filter(|(_, scrapes)| scrapes.side == side);
+            ReleaseMetrics::new(instances, self.intervals.min(step.intervals))
         })
     }
 
@@ -290,7 +290,7 @@ impl Metrics {
         let scraped = self
             .instances
             .values()
-            .filter(|known| known.side == side && known.is_chosen);
+            .filter(|scrapes| scrapes.side == side && scrapes.is_selected);
         self.ready[side] as f64 / scraped.count().max(1) as f64
     }
 }

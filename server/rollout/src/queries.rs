@@ -8,7 +8,7 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Plan;
 
-use crate::finding::QueryProblem;
+use crate::finding::QueryError;
 use crate::sides::Sides;
 use crate::step::OBSERVATIONS_MIN;
 
@@ -41,29 +41,29 @@ pub struct QueryTarget {
     pub(crate) rollout: Revision,
     pub(crate) service: usize,
     name: String,
-    began_ms: u64,
+    started_ms: u64,
     must_not_fall: bool,
 }
 
 /// The result of one window.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct QueryResult {
     pub(crate) name: String,
     pub(crate) must_not_fall: bool,
-    pub(crate) values: Result<Sides<f64>, QueryProblem>,
+    pub(crate) values: Result<Sides<f64>, QueryError>,
 }
 
 /// The windows of the queries of one service. Each begins where the last one has ended.
 #[derive(Debug, Default)]
 pub(crate) struct Windows {
     /// The starts of the windows of each query, by the name of the query.
-    starts: BTreeMap<String, Starts>,
+    starts: BTreeMap<String, WindowStarts>,
     /// The answers that no interval has had yet.
-    pub(crate) answers: Vec<Answer>,
+    pub(crate) query_results: Vec<QueryResult>,
 }
 
 #[derive(Debug)]
-struct Starts {
+struct WindowStarts {
     /// The start of the first window. An answer for an earlier window is from an earlier step.
     first_ms: u64,
     /// The start of the current window.
@@ -122,7 +122,7 @@ impl Query {
         };
         if !template.contains(RELEASE) || !template.contains(WINDOW) {
             Err(format!("its query must have {RELEASE} and {WINDOW}"))
-        } else if query.fill_in("", "").contains("{{") {
+        } else if query.render("", "").contains("{{") {
             Err(format!(
                 "its query can have only {SERVICE}, {RELEASE} and {WINDOW}"
             ))
@@ -138,7 +138,7 @@ impl Query {
 
     /// The PromQL for one release. Names have only `[A-Za-z0-9._-]`, so they cannot end a string of
     /// PromQL.
-    pub fn fill_in(&self, service: &str, group: &str) -> String {
+    pub fn render(&self, service: &str, group: &str) -> String {
         let window = format!("{}s", self.window_seconds);
         self.template
             .replace(SERVICE, service)
@@ -158,15 +158,15 @@ impl Windows {
         now_ms: u64,
     ) -> Option<QueryTarget> {
         let Some(query) = query else {
-            self.answers.push(Answer {
+            self.query_results.push(QueryResult {
                 name: name.to_owned(),
                 must_not_fall: false,
-                values: Err(QueryProblem::Undefined),
+                values: Err(QueryError::Undefined),
             });
             return None;
         };
 
-        let starts = self.starts.entry(name.to_owned()).or_insert(Starts {
+        let starts = self.starts.entry(name.to_owned()).or_insert(WindowStarts {
             first_ms: now_ms,
             current_ms: now_ms,
         });
@@ -174,9 +174,9 @@ impl Windows {
             return None;
         }
 
-        let began_ms = std::mem::replace(&mut starts.current_ms, now_ms);
+        let started_ms = std::mem::replace(&mut starts.current_ms, now_ms);
         let requests = [groups.canary, groups.control].map(|group| {
-            let promql = query.fill_in(service.as_str(), group.as_str());
+            let promql = query.render(service.as_str(), group.as_str());
             (group.clone(), promql)
         });
         Some(QueryTarget {
@@ -185,7 +185,7 @@ impl Windows {
             rollout,
             service: service_index,
             name: name.to_owned(),
-            began_ms,
+            started_ms,
             must_not_fall: query.must_not_fall,
         })
     }
@@ -193,21 +193,21 @@ impl Windows {
     /// Adds the values of the canary and its control, unless their window is of an earlier step.
     pub(crate) fn add(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
         let starts = self.starts.get(&target.name);
-        if starts.is_none_or(|starts| target.began_ms < starts.first_ms) {
+        if starts.is_none_or(|starts| target.started_ms < starts.first_ms) {
             return;
         }
 
         let values = match result {
-            Err(error) => Err(QueryProblem::Failed(error)),
+            Err(error) => Err(QueryError::Failed(error)),
             Ok([Some(canary), Some(control)]) => Ok(Sides::new(canary, control)),
             Ok([canary, _]) => {
                 // The message names the first release without a value. If the canary has a value,
                 // that is the control, at index 1.
                 let (group, _) = &target.requests[usize::from(canary.is_some())];
-                Err(QueryProblem::Empty(group.clone()))
+                Err(QueryError::Empty(group.clone()))
             }
         };
-        self.answers.push(Answer {
+        self.query_results.push(QueryResult {
             name: target.name.clone(),
             must_not_fall: target.must_not_fall,
             values,

@@ -17,29 +17,29 @@ pub struct Reason {
 
 /// One part of a [`Reason`]. Shares are in basis points.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs, reason = "`wording` has the message for every variant")]
+#[allow(missing_docs, reason = "`messages` has the message for every variant")]
 pub enum Clause {
     Found(ServiceName, Vec<Finding>),
     /// Findings that are probably a symptom of the preceding ones.
     AlsoFound(ServiceName, Vec<Finding>),
     Dependency(LikelyCause, Option<RecentChange>),
-    WaitsForDependency,
-    WaitsInPlace,
+    WaitingForDependency,
+    WaitingAtStep,
     MayBeWarmingUp,
     BaselineRequired,
-    AwaitsCallers,
-    AwaitsCheck(u32),
+    AwaitingCallers,
+    AwaitingCheck(u32),
     PlannedPause(u32),
-    AwaitsRecovery,
+    AwaitingRecovery,
     Recovered,
     Trial,
     StepBackUndone,
     StepBackDidNotHelp,
     SteppedBackTooOften(u32),
     /// The rollout would step back, but for these obstacles.
-    NoStepBack(Vec<Clause>),
+    StepBackBlocked(Vec<Clause>),
     /// The rollout would roll back, but for these obstacles.
-    NoRollback(Vec<Clause>),
+    RollbackBlocked(Vec<Clause>),
     ControlWasWorse,
     ReportOnly,
     /// A message that comes from the registry or from stored verdicts, and is already worded.

@@ -21,7 +21,7 @@ use trimtab_proto::v1::MetricUnit;
 use trimtab_registry::rollout::Plan;
 
 use self::counts::Weights;
-use self::means::{Decides, Means, Observe};
+use self::means::{Means, ObserveFn, Schedule};
 use crate::assessment::{Assessment, Context};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
@@ -42,7 +42,7 @@ pub(crate) const SIGNALS: &[Signal] = &[
         compares: "calls without a success, in all and for each method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
         exception: "at least +1% for one method",
-        source: Source::Counts(Fault::NoSuccess, Weights { all: 0.1, methods: 0.05 }),
+        source: Source::Counts(Fault::Unsuccessful, Weights { all: 0.1, methods: 0.05 }),
     },
     Signal {
         name: RESPONSES,
@@ -71,42 +71,42 @@ pub(crate) const SIGNALS: &[Signal] = &[
         compares: "calls that have not ended, for the same number of calls",
         threshold: Some((Threshold::new(3.0, 20.0), MetricUnit::Count)),
         exception: "",
-        source: Source::Means(transfers::in_flight, Decides::Always),
+        source: Source::Means(transfers::in_flight, Schedule::Always),
     },
     Signal {
         name: RESPONSE_SIZE,
         compares: "by how much the mean size of each method's responses has fallen",
         threshold: Some((Threshold::new(10.0, 0.0), MetricUnit::Bytes)),
         exception: "",
-        source: Source::Means(transfers::size, Decides::Always),
+        source: Source::Means(transfers::size, Schedule::Always),
     },
     Signal {
         name: "cpu",
         compares: "CPU time for each call, by --metrics",
         threshold: Some((Threshold::new(1.75, 0.0), MetricUnit::Milliseconds)),
         exception: "at the end of the bake",
-        source: Source::Means(resources::cpu, Decides::AtEndOfBake),
+        source: Source::Means(resources::cpu, Schedule::AtEndOfBake),
     },
     Signal {
         name: "outbound-requests",
         compares: "calls to other services for each call, and their failures",
         threshold: Some((Threshold::new(1.5, 1.0), MetricUnit::Count)),
         exception: "+1% for their failures; at the end of the bake",
-        source: Source::Means(resources::outgoing_requests, Decides::AtEndOfBake),
+        source: Source::Means(resources::outgoing_requests, Schedule::AtEndOfBake),
     },
     Signal {
         name: "resource-growth",
         compares: "open files, threads and memory while they rise, by --metrics",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
         exception: "a third more for memory; at the end of the bake",
-        source: Source::Means(resources::growth, Decides::AtEndOfBake),
+        source: Source::Means(resources::growth, Schedule::AtEndOfBake),
     },
     Signal {
         name: COUNTERS,
         compares: "each --counter, for each call",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
         exception: "at the end of the bake",
-        source: Source::Means(resources::counters, Decides::AtEndOfBake),
+        source: Source::Means(resources::counters, Schedule::AtEndOfBake),
     },
     Signal {
         name: QUERIES,
@@ -170,7 +170,7 @@ pub(crate) enum Source {
     /// The number is the weight of the signal's evidence.
     Restarts(f64),
     Latency,
-    Means(Observe, Decides),
+    Means(ObserveFn, Schedule),
     Queries,
     Requests,
     /// The analysis compares the service with its baseline anyway, for the table of moves.
@@ -180,7 +180,7 @@ pub(crate) enum Source {
 /// The comparison of one signal for one service.
 pub(crate) trait Comparison: fmt::Debug + Send {
     /// Begins a step. After a step back, that is an earlier step than the last one.
-    fn begin_step(&mut self) {}
+    fn start_step(&mut self) {}
 
     /// Adds an interval, which may have no calls, and answers for the step so far.
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment;
@@ -209,8 +209,8 @@ impl Signal {
             Source::Queries => Box::new(queries::Queries::new(self.name, settings)),
             Source::Restarts(weight) => Box::new(restarts::Restarts::new(weight)),
             Source::Latency => Box::new(latency::Latency::new(self.name, settings)),
-            Source::Means(observe, decides) => {
-                Box::new(Means::new(self.name, (observe, decides), settings))
+            Source::Means(observe, schedule) => {
+                Box::new(Means::new(self.name, (observe, schedule), settings))
             }
             Source::Requests => Box::new(requests::Requests::new(state)),
             Source::Baseline => return None,
@@ -219,7 +219,7 @@ impl Signal {
     }
 
     /// Whether this signal can judge without a control.
-    pub(crate) fn needs_no_control(&self, plan: &Plan) -> bool {
+    pub(crate) fn works_without_control(&self, plan: &Plan) -> bool {
         match self.source {
             Source::Restarts(_) | Source::Baseline => true,
             // A bake ends with a verdict, and must not pass without calls. A shipped release is
@@ -243,7 +243,7 @@ impl Signal {
 
     /// Whether only instances with `--metrics` have the data of this signal.
     pub(crate) fn needs_metrics(&self) -> bool {
-        matches!(self.source, Source::Means(_, Decides::AtEndOfBake))
+        matches!(self.source, Source::Means(_, Schedule::AtEndOfBake))
     }
 }
 

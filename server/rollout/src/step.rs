@@ -54,7 +54,7 @@ pub(crate) enum Phase {
     /// Each instance of the canary has several times the load of one of the control.
     AfterBake,
     /// The canary is not compared with its control: it has all traffic.
-    Shipped,
+    FullTraffic,
 }
 
 impl Step {
@@ -66,7 +66,7 @@ impl Step {
             _ if index < bake => (Phase::BeforeBake, plan.step_seconds),
             _ if index == bake => (Phase::Bake, plan.bake_seconds),
             _ if share < WHOLE => (Phase::AfterBake, 2 * plan.step_seconds),
-            _ => (Phase::Shipped, 2 * plan.step_seconds),
+            _ => (Phase::FullTraffic, 2 * plan.step_seconds),
         };
 
         // A bake's duration applies to its starting share. The steps below it are only for
@@ -83,14 +83,14 @@ impl Step {
         Self {
             index,
             share,
-            intervals: intervals_of(plan, seconds),
+            intervals: intervals_for(plan, seconds),
             phase,
             relies_on_baseline: is_starting_share && phase > Phase::Bake,
         }
     }
 
     /// The share of the canary, from 0 to 1.
-    pub(crate) fn part(&self) -> f64 {
+    pub(crate) fn fraction(&self) -> f64 {
         f64::from(self.share) / f64::from(WHOLE)
     }
 }
@@ -121,7 +121,7 @@ pub(crate) fn interval_seconds(plan: &Plan) -> u32 {
 }
 
 /// The intervals that cover a time.
-pub(crate) fn intervals_of(plan: &Plan, seconds: u32) -> u32 {
+pub(crate) fn intervals_for(plan: &Plan, seconds: u32) -> u32 {
     seconds.div_ceil(interval_seconds(plan))
 }
 
@@ -136,5 +136,5 @@ pub(crate) fn describe_time(plan: &Plan, intervals: u32) -> String {
 /// The intervals that a step may wait for calls or for an answer of a signal: 1.5 times the bake,
 /// and at most 15 minutes.
 pub(crate) fn wait_limit(plan: &Plan) -> u32 {
-    intervals_of(plan, (plan.bake_seconds * 3).div_ceil(2).min(15 * 60))
+    intervals_for(plan, (plan.bake_seconds * 3).div_ceil(2).min(15 * 60))
 }

@@ -13,7 +13,7 @@ use trimtab_proto::v1::rollouts_server::RolloutsServer;
 use trimtab_proto::v1::routing_server::RoutingServer;
 use trimtab_proto::v1::sources_server::SourcesServer;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::grpc::cluster::ClusterService;
 use crate::api::grpc::discovery::DiscoveryService;
 use crate::api::grpc::health::HealthService;
@@ -31,21 +31,21 @@ use crate::raft::transport::MESSAGE_BYTES_MAX;
 pub(crate) async fn serve(
     listener: TcpListener,
     acceptor: Acceptor,
-    parts: Parts,
+    components: Components,
     http_api: Router,
     closing: CancellationToken,
 ) {
-    let discovery = DiscoveryService::new(parts.clone());
-    let registration = RegistrationServer::new(RegistrationService::new(parts.clone()));
-    let routing = RoutingServer::new(RoutingService::new(parts.clone()));
-    let rollouts = RolloutsServer::new(RolloutsService::new(parts.clone()));
-    let sources = SourcesServer::new(SourcesService::new(parts.clone()));
-    let cluster = ClusterServer::new(ClusterService::new(parts.clone()));
-    let health = HealthService::Member(Box::new(parts.clone())).into_server();
-    let raft_runtime = parts.cluster.peers.raft_runtime().clone();
+    let discovery = DiscoveryService::new(components.clone());
+    let registration = RegistrationServer::new(RegistrationService::new(components.clone()));
+    let routing = RoutingServer::new(RoutingService::new(components.clone()));
+    let rollouts = RolloutsServer::new(RolloutsService::new(components.clone()));
+    let sources = SourcesServer::new(SourcesService::new(components.clone()));
+    let cluster = ClusterServer::new(ClusterService::new(components.clone()));
+    let health = HealthService::Member(Box::new(components.clone())).into_server();
+    let raft_runtime = components.cluster.peers.raft_runtime().clone();
 
     let peer = PeerServer::new(PeerService::new(
-        parts,
+        components,
         closing.clone(),
         Arc::clone(&acceptor.limit),
     ));

@@ -21,47 +21,47 @@ use crate::net::admission::methods::Kind::{
 };
 use crate::net::admission::methods::{Method, Methods};
 
-const READS: &str = "read access";
-const REGISTERS: &str = "registration of instances";
-const REPLICATES: &str = "message between replicas";
+const READ_ACTION: &str = "read access";
+const REGISTER_ACTION: &str = "registration of instances";
+const REPLICATE_ACTION: &str = "message between replicas";
 
 /// The most frequent requests are first.
 #[rustfmt::skip]
 static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
-    grpc("/trimtab.v1.Discovery/Resolve", Read, Lookup, READS)
+    grpc("/trimtab.v1.Discovery/Resolve", Read, Lookup, READ_ACTION)
         .eureka(Get, "/eureka/apps/delta")
         .eureka(Get, "/eureka/apps")
         .eureka(Get, "/eureka/apps/{app}")
         .eureka(Get, "/eureka/vips/{name}")
         .eureka(Get, "/eureka/apps/{app}/{id}"),
-    grpc("/trimtab.v1.Discovery/Watch", Read, Subscription(Watch), READS),
-    grpc("/trimtab.v1.Discovery/ListServices", Read, LongRead, READS),
+    grpc("/trimtab.v1.Discovery/Watch", Read, Subscription(Watch), READ_ACTION),
+    grpc("/trimtab.v1.Discovery/ListServices", Read, LongRead, READ_ACTION),
 
-    grpc("/trimtab.v1.Registration/Register", Register, Change, REGISTERS)
+    grpc("/trimtab.v1.Registration/Register", Register, Change, REGISTER_ACTION)
         .eureka(Post, "/eureka/apps/{app}"),
-    grpc("/trimtab.v1.Registration/RegisterBatch", Register, Change, REGISTERS),
-    grpc("/trimtab.v1.Registration/SetStatus", Register, Change, REGISTERS)
+    grpc("/trimtab.v1.Registration/RegisterBatch", Register, Change, REGISTER_ACTION),
+    grpc("/trimtab.v1.Registration/SetStatus", Register, Change, REGISTER_ACTION)
         .eureka(Put, "/eureka/apps/{app}/{id}/status")
         .eureka(Delete, "/eureka/apps/{app}/{id}/status"),
-    grpc("/trimtab.v1.Registration/Deregister", Register, Change, REGISTERS)
+    grpc("/trimtab.v1.Registration/Deregister", Register, Change, REGISTER_ACTION)
         .eureka(Delete, "/eureka/apps/{app}/{id}"),
-    grpc("/trimtab.v1.Registration/Keepalive", Register, Keepalive, REGISTERS)
+    grpc("/trimtab.v1.Registration/Keepalive", Register, Keepalive, REGISTER_ACTION)
         .eureka(Put, "/eureka/apps/{app}/{id}"),
 
-    grpc("/trimtab.v1.Routing/GetRevision", Read, Lookup, READS),
-    grpc("/trimtab.v1.Routing/GetRoute", Read, Lookup, READS),
-    grpc("/trimtab.v1.Routing/History", Read, LongRead, READS)
+    grpc("/trimtab.v1.Routing/GetRevision", Read, Lookup, READ_ACTION),
+    grpc("/trimtab.v1.Routing/GetRoute", Read, Lookup, READ_ACTION),
+    grpc("/trimtab.v1.Routing/History", Read, LongRead, READ_ACTION)
         .get("/api/v1/services/{service}/history", reads::history),
-    grpc("/trimtab.v1.Routing/Describe", Read, LongRead, READS)
+    grpc("/trimtab.v1.Routing/Describe", Read, LongRead, READ_ACTION)
         .get("/api/v1/services/{service}", reads::service)
         .get("/api/v1/services/{service}/callers", reads::callers)
         .get("/api/v1/services/{service}/instances", reads::instances)
         .get("/api/v1/services/{service}/load", reads::load),
-    grpc("/trimtab.v1.Routing/DescribeAll", Read, LongRead, READS)
+    grpc("/trimtab.v1.Routing/DescribeAll", Read, LongRead, READ_ACTION)
         .get("/api/v1/services", reads::services)
         .get("/api/v1/map", reads::map)
         .get("/api/v1/prometheus", prometheus_targets::get),
-    grpc("/trimtab.v1.Routing/Acks", Read, Follow, READS)
+    grpc("/trimtab.v1.Routing/Acks", Read, Follow, READ_ACTION)
         .get("/api/v1/services/{service}/acks", reads::acks),
     grpc("/trimtab.v1.Routing/Shift", Deploy, Change,
         "trimtab switch, canary, shift, policy or rules")
@@ -82,9 +82,9 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Routing/Forget", Operate, Change, "trimtab forget")
         .post("/api/v1/services/{service}/forget", changes::forget),
 
-    grpc("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READS)
+    grpc("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READ_ACTION)
         .get("/api/v1/services/{service}/rollout", rollouts::get),
-    grpc("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READS)
+    grpc("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READ_ACTION)
         .get("/api/v1/rollouts", rollouts::list),
     grpc("/trimtab.v1.Rollouts/InspectMetrics", Deploy, Follow, "trimtab check"),
     grpc("/trimtab.v1.Rollouts/InspectQueries", Deploy, Follow, "trimtab check"),
@@ -98,14 +98,14 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
         .post("/api/v1/services/{service}/rollout/abort", rollouts::abort),
 
     grpc("/trimtab.v1.Sources/Sync", Access::Sync, Stream, "sync of a source"),
-    grpc("/trimtab.v1.Sources/ListSources", Read, LongRead, READS),
+    grpc("/trimtab.v1.Sources/ListSources", Read, LongRead, READ_ACTION),
     grpc("/trimtab.v1.Sources/AllowSource", Operate, Change, "trimtab source allow or deny"),
     grpc("/trimtab.v1.Sources/RemoveSource", Operate, Change, "trimtab source remove"),
 
-    grpc("/trimtab.v1.Cluster/Status", Read, LongRead, READS)
+    grpc("/trimtab.v1.Cluster/Status", Read, LongRead, READ_ACTION)
         .get("/api/v1/cluster", reads::cluster),
-    grpc("/trimtab.v1.Cluster/GetReplicaId", Identify, Lookup, READS),
-    grpc("/trimtab.v1.Cluster/ListRevoked", Read, Lookup, READS),
+    grpc("/trimtab.v1.Cluster/GetReplicaId", Identify, Lookup, READ_ACTION),
+    grpc("/trimtab.v1.Cluster/ListRevoked", Read, Lookup, READ_ACTION),
     grpc("/trimtab.v1.Cluster/ListClients", Operate, LongRead, "trimtab auth clients"),
     grpc("/trimtab.v1.Cluster/SaveSnapshot", Backup, LongRead, "trimtab snapshot save"),
     grpc("/trimtab.v1.Cluster/Revoke", Operate, Change, "trimtab auth revoke or restore"),
@@ -117,29 +117,29 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Cluster/TransferLeadership", Operate, Change, "trimtab cluster transfer"),
     grpc("/trimtab.v1.Cluster/FinalizeUpgrade", Operate, Change, "trimtab cluster finalize"),
 
-    grpc("/trimtab.internal.v1.Peer/Raft", Replicate, Peer, REPLICATES),
-    grpc("/trimtab.internal.v1.Peer/InstallSnapshot", Replicate, Peer, REPLICATES),
-    grpc("/trimtab.internal.v1.Peer/ForwardKeepalives", Replicate, Peer, REPLICATES),
-    grpc("/trimtab.internal.v1.Peer/Heartbeat", Replicate, Peer, REPLICATES),
-    grpc("/trimtab.internal.v1.Peer/Query", Replicate, Peer, REPLICATES),
-    grpc("/trimtab.internal.v1.Peer/Identify", Replicate, Peer, REPLICATES),
+    grpc("/trimtab.internal.v1.Peer/Raft", Replicate, Peer, REPLICATE_ACTION),
+    grpc("/trimtab.internal.v1.Peer/InstallSnapshot", Replicate, Peer, REPLICATE_ACTION),
+    grpc("/trimtab.internal.v1.Peer/ForwardKeepalives", Replicate, Peer, REPLICATE_ACTION),
+    grpc("/trimtab.internal.v1.Peer/Heartbeat", Replicate, Peer, REPLICATE_ACTION),
+    grpc("/trimtab.internal.v1.Peer/Query", Replicate, Peer, REPLICATE_ACTION),
+    grpc("/trimtab.internal.v1.Peer/Identify", Replicate, Peer, REPLICATE_ACTION),
 
     grpc("/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources",
-        Read, Subscription(Xds), READS),
+        Read, Subscription(Xds), READ_ACTION),
     grpc("/envoy.service.load_stats.v3.LoadReportingService/StreamLoadStats",
         Report, Stream, "load report"),
     grpc("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
         Report, Stream, "load report"),
 
-    grpc("/grpc.health.v1.Health/Check", Read, Lookup, READS),
-    grpc("/grpc.health.v1.Health/Watch", Read, Stream, READS),
-    grpc("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Read, Stream, READS),
-    grpc("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Read, Stream, READS),
+    grpc("/grpc.health.v1.Health/Check", Read, Lookup, READ_ACTION),
+    grpc("/grpc.health.v1.Health/Watch", Read, Stream, READ_ACTION),
+    grpc("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Read, Stream, READ_ACTION),
+    grpc("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Read, Stream, READ_ACTION),
 
-    row(Probe, Lookup, READS).http_port("/livez").http_port("/readyz"),
-    row(Read, LongRead, READS).http_port("/metrics"),
-    row(Read, Follow, READS).get("/api/v1/events", events::get),
-    row(Read, Lookup, READS)
+    row(Probe, Lookup, READ_ACTION).http_port("/livez").http_port("/readyz"),
+    row(Read, LongRead, READ_ACTION).http_port("/metrics"),
+    row(Read, Follow, READ_ACTION).get("/api/v1/events", events::get),
+    row(Read, Lookup, READ_ACTION)
         .get("/api/v1/session", reads::session)
         .get("/api/v1/services/{service}/timeline", reads::timeline)
         .get("/openapi.json", openapi)
@@ -192,7 +192,7 @@ pub(crate) fn http_routes() -> Router<ApiState> {
 }
 
 /// The paths that only the HTTP port answers.
-pub(crate) fn paths_of_http_port() -> impl Iterator<Item = &'static str> {
+pub(crate) fn http_port_paths() -> impl Iterator<Item = &'static str> {
     let methods = TABLE.iter().flat_map(|row| &row.methods);
     methods.filter_map(|(method, server)| matches!(server, Server::HttpPort).then_some(method.path))
 }
@@ -261,7 +261,7 @@ mod tests {
                 .map(move |verb| format!("{verb} {path}"))
         });
         let is_api =
-            |path: &str| path.starts_with("/api/") || paths_of_http_port().any(|own| own == path);
+            |path: &str| path.starts_with("/api/") || http_port_paths().any(|own| own == path);
         let served = all().http.into_iter().filter(|method| is_api(method.path));
         let served =
             served.map(|method| format!("{:?} {}", method.api, method.path).to_lowercase());

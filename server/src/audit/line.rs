@@ -156,7 +156,7 @@ impl Line {
     }
 
     pub(super) fn request(request: &ClientRequest, count: u64) -> Line {
-        let kind = if request.is_refused {
+        let kind = if request.is_denied {
             "denied"
         } else {
             "requested"

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 const LINE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of different requests of an identity in [`LINE_INTERVAL`]. Others get no line.
-const DIFFERENT_MAX: usize = 100;
+const DISTINCT_REQUESTS_MAX: usize = 100;
 
 /// A request of an operator, or one that was refused because of the identity of the client.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct ClientRequest {
     pub(crate) identity: String,
-    pub(crate) is_refused: bool,
+    pub(crate) is_denied: bool,
     /// The method, or `connection`.
     pub(crate) request: String,
     /// The service that the client named, if that was the reason for the refusal.
@@ -24,7 +24,7 @@ pub(crate) struct ClientRequest {
 
 /// Requests since the last line about them.
 #[derive(Debug)]
-struct Counted {
+struct Aggregate {
     since: Instant,
     count: u64,
     last: ClientRequest,
@@ -32,62 +32,62 @@ struct Counted {
 
 /// What happens to a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Added {
+pub(super) enum AddOutcome {
     /// It needs a line now.
     NeedsLine,
     /// A later line has the number of these requests.
-    Counted,
+    Aggregated,
     /// No line will mention it.
     Dropped,
 }
 
-/// Counts requests by identity and `is_refused`, and then by request and host. The service is not
+/// Counts requests by identity and `is_denied`, and then by request and host. The service is not
 /// part of the key, because a client could name thousands of them.
 #[derive(Debug, Default)]
-pub(super) struct RepeatedRequests(HashMap<(String, bool), HashMap<(String, IpAddr), Counted>>);
+pub(super) struct RequestAggregator(HashMap<(String, bool), HashMap<(String, IpAddr), Aggregate>>);
 
-impl RepeatedRequests {
+impl RequestAggregator {
     /// Adds a request.
-    pub(super) fn add(&mut self, request: &ClientRequest, now: Instant) -> Added {
-        let client = (request.identity.clone(), request.is_refused);
+    pub(super) fn add(&mut self, request: &ClientRequest, now: Instant) -> AddOutcome {
+        let client = (request.identity.clone(), request.is_denied);
         let requests = self.0.entry(client).or_default();
 
         let key = (request.request.clone(), request.address.ip());
-        if let Some(counted) = requests.get_mut(&key) {
-            counted.count += 1;
-            counted.last = request.clone();
-            return Added::Counted;
+        if let Some(aggregate) = requests.get_mut(&key) {
+            aggregate.count += 1;
+            aggregate.last = request.clone();
+            return AddOutcome::Aggregated;
         }
 
-        if requests.len() >= DIFFERENT_MAX {
-            return Added::Dropped;
+        if requests.len() >= DISTINCT_REQUESTS_MAX {
+            return AddOutcome::Dropped;
         }
-        let counted = Counted {
+        let aggregate = Aggregate {
             since: now,
             count: 0,
             last: request.clone(),
         };
-        requests.insert(key, counted);
-        Added::NeedsLine
+        requests.insert(key, aggregate);
+        AddOutcome::NeedsLine
     }
 
     /// The requests that were counted and need a line now, with their number.
     pub(super) fn due(&mut self, now: Instant) -> Vec<(ClientRequest, u64)> {
         let mut due = Vec::new();
         self.0.retain(|_, requests| {
-            requests.retain(|_, counted| {
-                if now.duration_since(counted.since) < LINE_INTERVAL {
+            requests.retain(|_, aggregate| {
+                if now.duration_since(aggregate.since) < LINE_INTERVAL {
                     return true;
                 }
                 // The request was not repeated for a whole interval. It is forgotten, so that its
                 // next occurrence gets a line at once.
-                if counted.count == 0 {
+                if aggregate.count == 0 {
                     return false;
                 }
 
-                due.push((counted.last.clone(), counted.count));
-                counted.since = now;
-                counted.count = 0;
+                due.push((aggregate.last.clone(), aggregate.count));
+                aggregate.since = now;
+                aggregate.count = 0;
                 true
             });
             !requests.is_empty()
@@ -102,12 +102,12 @@ const INSTANCES_MAX: u32 = 20_000;
 
 /// The lines about instances of each identity in the current interval.
 #[derive(Debug, Default)]
-pub(super) struct InstanceLines {
+pub(super) struct InstanceLineLimiter {
     by_identity: HashMap<String, u32>,
     since: Option<Instant>,
 }
 
-impl InstanceLines {
+impl InstanceLineLimiter {
     /// Returns whether an instance that this identity registered may have a line now. Clients
     /// without TLS have no limit.
     pub(super) fn allows(&mut self, identity: &str, now: Instant) -> bool {
@@ -133,61 +133,83 @@ mod tests {
     fn repeated_request_has_one_line_a_minute_with_their_number() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let of_service = |request: &str, service: u64| ClientRequest {
-            is_refused: true,
+        let for_service = |request: &str, service: u64| ClientRequest {
+            is_denied: true,
             identity: "spiffe://trimtab/service/cart".to_owned(),
             request: request.to_owned(),
             service: Some(format!("service-{service}")),
             address: ([127, 0, 0, 1], 1).into(),
         };
-        let refused = |request| of_service(request, 49);
-        let mut requests = RepeatedRequests::default();
-        assert_eq!(requests.add(&refused("Shift"), at(0)), Added::NeedsLine);
-        assert_eq!(requests.add(&refused("Teardown"), at(0)), Added::NeedsLine);
+        let denied = |request| for_service(request, 49);
+        let mut requests = RequestAggregator::default();
+        assert_eq!(requests.add(&denied("Shift"), at(0)), AddOutcome::NeedsLine);
+        assert_eq!(
+            requests.add(&denied("Teardown"), at(0)),
+            AddOutcome::NeedsLine
+        );
         for second in 1..50 {
             assert_eq!(
-                requests.add(&of_service("Shift", second), at(second)),
-                Added::Counted
+                requests.add(&for_service("Shift", second), at(second)),
+                AddOutcome::Aggregated
             );
         }
         assert_eq!(requests.due(at(59)), []);
-        assert_eq!(requests.due(at(60)), [(refused("Shift"), 49)]);
-        assert_eq!(requests.add(&refused("Shift"), at(61)), Added::Counted);
-        assert_eq!(requests.add(&refused("Teardown"), at(61)), Added::NeedsLine);
-        assert_eq!(requests.due(at(120)), [(refused("Shift"), 1)]);
+        assert_eq!(requests.due(at(60)), [(denied("Shift"), 49)]);
+        assert_eq!(
+            requests.add(&denied("Shift"), at(61)),
+            AddOutcome::Aggregated
+        );
+        assert_eq!(
+            requests.add(&denied("Teardown"), at(61)),
+            AddOutcome::NeedsLine
+        );
+        assert_eq!(requests.due(at(120)), [(denied("Shift"), 1)]);
         assert_eq!(requests.due(at(180)), []);
-        assert_eq!(requests.add(&refused("Shift"), at(181)), Added::NeedsLine);
+        assert_eq!(
+            requests.add(&denied("Shift"), at(181)),
+            AddOutcome::NeedsLine
+        );
         let from_another_host = ClientRequest {
             address: ([127, 0, 0, 2], 1).into(),
-            ..refused("Shift")
+            ..denied("Shift")
         };
-        assert_eq!(requests.add(&from_another_host, at(182)), Added::NeedsLine);
+        assert_eq!(
+            requests.add(&from_another_host, at(182)),
+            AddOutcome::NeedsLine
+        );
     }
 
     #[test]
     fn client_with_many_addresses_does_not_hide_others() {
-        let from = |identity: &str, is_refused, host: u32| ClientRequest {
+        let from = |identity: &str, is_denied, host: u32| ClientRequest {
             identity: identity.to_owned(),
-            is_refused,
+            is_denied,
             request: "Shift".to_owned(),
             service: None,
             address: (std::net::Ipv4Addr::from(host), 1).into(),
         };
-        let mut requests = RepeatedRequests::default();
+        let mut requests = RequestAggregator::default();
         let now = Instant::now();
-        let reader = (0..20_000)
-            .filter(|host| requests.add(&from("reader", true, *host), now) == Added::NeedsLine);
-        assert_eq!(reader.count(), DIFFERENT_MAX);
-        assert_eq!(requests.add(&from("ann", false, 0), now), Added::NeedsLine);
-        assert_eq!(requests.add(&from("cart", true, 0), now), Added::NeedsLine);
+        let reader = (0..20_000).filter(|host| {
+            requests.add(&from("reader", true, *host), now) == AddOutcome::NeedsLine
+        });
+        assert_eq!(reader.count(), DISTINCT_REQUESTS_MAX);
+        assert_eq!(
+            requests.add(&from("ann", false, 0), now),
+            AddOutcome::NeedsLine
+        );
+        assert_eq!(
+            requests.add(&from("cart", true, 0), now),
+            AddOutcome::NeedsLine
+        );
     }
 
     #[test]
     fn service_that_registers_all_the_time_does_not_fill_the_disk() {
-        let mut lines = InstanceLines::default();
+        let mut lines = InstanceLineLimiter::default();
         let now = Instant::now();
-        let of_cart = (0..3 * INSTANCES_MAX).filter(|_| lines.allows("cart", now));
-        assert_eq!(of_cart.count(), INSTANCES_MAX as usize);
+        let cart_lines = (0..3 * INSTANCES_MAX).filter(|_| lines.allows("cart", now));
+        assert_eq!(cart_lines.count(), INSTANCES_MAX as usize);
         assert!(lines.allows("catalog", now));
         assert!(lines.allows("cart", now + LINE_INTERVAL));
     }

@@ -34,7 +34,7 @@ pub enum Subject {
     /// A certificate that gives a role.
     Role(Role),
     /// A certificate that gives none.
-    Stranger,
+    Unmapped,
     /// TLS without a certificate, and the settings let such clients read.
     Anonymous,
     /// TLS without a certificate otherwise. Only the HTTP port accepts it, for probes.
@@ -58,29 +58,29 @@ pub fn issue_command(role: &Role) -> String {
 /// has not. Then it may read and keep its instances registered, so that calls continue. Replicas go
 /// on too: without them no instance stays registered.
 pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
-    let reads = matches!(access, Access::Identify | Access::Read | Access::Report);
+    let is_read = matches!(access, Access::Identify | Access::Read | Access::Report);
     match subject {
         _ if access == Access::Probe => true,
         Subject::Plaintext | Subject::Role(Role::Replica(_)) => true,
         Subject::Role(Role::Operator(_) | Role::Source(_) | Role::Deployer(_)) if is_expired => {
-            reads
+            is_read
         }
         Subject::Role(Role::Operator(_)) => access != Access::Replicate,
-        Subject::Role(Role::Service(_)) => reads || access == Access::Register,
-        Subject::Role(Role::Source(_)) => reads || access == Access::Sync,
-        Subject::Role(Role::Deployer(_)) => reads || access == Access::Deploy,
+        Subject::Role(Role::Service(_)) => is_read || access == Access::Register,
+        Subject::Role(Role::Source(_)) => is_read || access == Access::Sync,
+        Subject::Role(Role::Deployer(_)) => is_read || access == Access::Deploy,
         Subject::Role(Role::Backup(_)) if is_expired => access == Access::Identify,
         Subject::Role(Role::Backup(_)) => matches!(access, Access::Identify | Access::Backup),
-        Subject::Role(Role::Reader(_)) => reads,
+        Subject::Role(Role::Reader(_)) => is_read,
         Subject::EurekaPlaintext => matches!(access, Access::Read | Access::Register),
         Subject::Anonymous => matches!(access, Access::Identify | Access::Read),
-        Subject::Role(Role::Proxy(_)) | Subject::Stranger | Subject::Unauthenticated => false,
+        Subject::Role(Role::Proxy(_)) | Subject::Unmapped | Subject::Unauthenticated => false,
     }
 }
 
 impl Access {
     /// The role that an error names.
-    pub fn needed_role(self) -> &'static str {
+    pub fn required_role(self) -> &'static str {
         match self {
             Access::Probe | Access::Identify | Access::Read | Access::Report => "reader",
             Access::Register => "service/NAME",

@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trimtab_load::dependencies::Source;
-use trimtab_registry::name::{InstanceId, PartOf, ServiceName};
-use trimtab_registry::printable::chosen_name;
+use trimtab_registry::name::{CallerService, InstanceId, ServiceName};
+use trimtab_registry::printable::sanitize_client_name;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::text;
 use trimtab_tls::certificate::CertificateChain;
-use trimtab_tls::credentials::{self, CaId, Loaded};
+use trimtab_tls::credentials::{self, CaId, LoadedCredentials};
 use trimtab_tls::{Certificate, Credentials, Identity, Role, RoleMapping};
 
 use crate::audit::{Audit, ClientRequest};
@@ -29,12 +29,12 @@ pub(crate) const REPLICA: &str = "replica";
 
 /// The period over which clients that must leave their connections are spread, in seconds. So they
 /// do not all connect again at once.
-const LEAVE_WITHIN: u64 = 5;
+const DISCONNECT_JITTER_SECS: u64 = 5;
 
 /// How long a client that still uses an old certificate keeps a connection at most, in seconds: a
 /// hundredth of the lifetime, within these bounds.
-const RECONNECT_MIN: u64 = 10;
-const RECONNECT_MAX: u64 = 3_600;
+const RECONNECT_SECS_MIN: u64 = 10;
+const RECONNECT_SECS_MAX: u64 = 3_600;
 
 /// Maximum number of uses that are kept. A process can register thousands of instances.
 const USES_MAX: usize = 4;
@@ -59,12 +59,12 @@ pub struct ClientConnection {
     /// When the connection was accepted. All times here are in seconds since 1970.
     accepted_at: u64,
     /// When the client must leave the connection. `u64::MAX`: no limit.
-    ends_at: AtomicU64,
+    expires_at: AtomicU64,
     /// Records refused requests.
     audit: Audit,
     /// Cancelled when the client must leave: its streams end, and it opens another connection for
     /// new requests.
-    pub leaving: CancellationToken,
+    pub shutdown: CancellationToken,
     /// Describes the first request. It stands in for `uses` while that is empty.
     first_use: OnceLock<String>,
     /// The client library and version, taken from the first request.
@@ -89,9 +89,9 @@ impl ClientConnection {
             user_roles: None,
             is_user: false,
             accepted_at: credentials::now(),
-            ends_at: AtomicU64::new(u64::MAX),
+            expires_at: AtomicU64::new(u64::MAX),
             audit: Audit::default(),
-            leaving: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
             first_use: OnceLock::new(),
             user_agent: OnceLock::new(),
             uses: Mutex::default(),
@@ -119,13 +119,13 @@ impl ClientConnection {
             None => Subject::Unauthenticated,
             Some(certificate) => match tls.roles.role(&certificate.identity) {
                 Some(role) => Subject::Role(role),
-                None => Subject::Stranger,
+                None => Subject::Unmapped,
             },
         };
 
-        let ends_at = certificate
+        let expires_at = certificate
             .as_ref()
-            .map(|certificate| renewed_by(certificate, credentials::now(), tls.max_grace));
+            .map(|certificate| connection_deadline(certificate, credentials::now(), tls.max_grace));
         let is_client_source =
             |source: &&SourceName| subject == Subject::Role(Role::Source(source.as_str().into()));
 
@@ -136,10 +136,10 @@ impl ClientConnection {
             certificate,
             ca: chain
                 .as_ref()
-                .and_then(|chain| tls.credentials.current().ca_of(chain)),
+                .and_then(|chain| tls.credentials.current().issuing_ca(chain)),
             chain,
             subject,
-            ends_at: AtomicU64::new(ends_at.unwrap_or(u64::MAX)),
+            expires_at: AtomicU64::new(expires_at.unwrap_or(u64::MAX)),
             audit,
             ..ClientConnection::plaintext(address)
         }
@@ -159,7 +159,7 @@ impl ClientConnection {
             headers
                 .get(http::header::USER_AGENT)
                 .and_then(|value| value.to_str().ok()?.split_whitespace().next())
-                .map(chosen_name)
+                .map(sanitize_client_name)
                 .unwrap_or_default()
         });
     }
@@ -189,22 +189,22 @@ impl ClientConnection {
 
     /// Returns an id or name that the client chose, followed by the client's identity. So a client
     /// with another identity gets another id, even if it chooses the same text.
-    pub fn own_id(&self, chosen: &str) -> String {
-        self.with_owner(chosen_name(chosen))
+    pub fn qualified_id(&self, name: &str) -> String {
+        self.with_owner(sanitize_client_name(name))
     }
 
-    /// As [`Self::own_id`], for an id that is valid and must not be shortened.
-    pub fn with_owner(&self, chosen: String) -> String {
+    /// As [`Self::qualified_id`], for an id that is valid and must not be shortened.
+    pub fn with_owner(&self, name: String) -> String {
         match self.identity() {
-            Some(identity) => format!("{chosen} of {identity}"),
-            None if self.subject == Subject::Anonymous => format!("{chosen} without certificate"),
-            None => chosen,
+            Some(identity) => format!("{name} of {identity}"),
+            None if self.subject == Subject::Anonymous => format!("{name} without certificate"),
+            None => name,
         }
     }
 
     /// The release that a caller has named, or else the service of its certificate.
-    pub fn part_of(&self, named: &str) -> Option<PartOf> {
-        named.parse().ok().or_else(|| match &self.subject {
+    pub fn part_of(&self, claimed: &str) -> Option<CallerService> {
+        claimed.parse().ok().or_else(|| match &self.subject {
             Subject::Role(Role::Service(service)) => service.parse().ok(),
             _ => None,
         })
@@ -212,8 +212,8 @@ impl ClientConnection {
 
     /// The source of the calls that this client reports. With TLS, only the certificate of the
     /// named service proves it.
-    pub fn source_of_requests(&self, named: &str) -> Source {
-        let release = self.part_of(named);
+    pub fn source_of_requests(&self, claimed: &str) -> Source {
+        let release = self.part_of(claimed);
         let is_verified = release.as_ref().is_some_and(|release| match &self.subject {
             Subject::Role(Role::Service(certified)) => **certified == *release.service.as_str(),
             subject => *subject == Subject::Plaintext,
@@ -260,7 +260,7 @@ impl ClientConnection {
     ///
     /// # Errors
     /// INVALID_ARGUMENT: the identity is too long, or has control characters.
-    pub fn proven(&self) -> Result<text::Identity, Status> {
+    pub fn authenticated_identity(&self) -> Result<text::Identity, Status> {
         let identity = self.identity().map_or("", Identity::as_str);
         text::Identity::parse(identity).map_err(|error| Status::invalid_argument(error.to_string()))
     }
@@ -271,21 +271,21 @@ impl ClientConnection {
     }
 
     /// When the client must leave the connection. `u64::MAX`: no limit.
-    pub fn ends_at(&self) -> u64 {
-        self.ends_at.load(Ordering::Relaxed)
+    pub fn expires_at(&self) -> u64 {
+        self.expires_at.load(Ordering::Relaxed)
     }
 
     /// Whether the client could connect again with the same certificate.
-    pub fn is_accepted_by(&self, loaded: &Loaded) -> bool {
+    pub fn is_accepted_by(&self, loaded: &LoadedCredentials) -> bool {
         self.chain
             .as_ref()
             .is_none_or(|chain| loaded.accepts(chain))
     }
 
     /// Makes the client leave the connection within some seconds.
-    pub fn leave_soon(&self) {
-        let deadline = credentials::now() + rand::random_range(0..=LEAVE_WITHIN);
-        self.ends_at.fetch_min(deadline, Ordering::Relaxed);
+    pub fn schedule_disconnect(&self) {
+        let deadline = credentials::now() + rand::random_range(0..=DISCONNECT_JITTER_SECS);
+        self.expires_at.fetch_min(deadline, Ordering::Relaxed);
     }
 
     /// Whether the client's certificate has expired. An expired certificate is still accepted for
@@ -307,13 +307,13 @@ impl ClientConnection {
 
     /// Whether the client's certificate was already due for renewal when the client connected. That
     /// shows that the client has no newer certificate.
-    pub fn needs_certificate(&self) -> bool {
+    pub fn is_renewal_due(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| self.accepted_at >= certificate.renewal_due())
     }
 
     /// When the client's CA expires, if it is being retired and the certificate would outlast it.
-    pub fn retiring_ca_expiry(&self, loaded: &Loaded) -> Option<u64> {
+    pub fn retiring_ca_expiry(&self, loaded: &LoadedCredentials) -> Option<u64> {
         let expiry = loaded.retiring_ca_expiry(self.ca.as_ref()?)?;
         (expiry < self.certificate.as_ref()?.not_after).then_some(expiry)
     }
@@ -332,28 +332,28 @@ impl ClientConnection {
         let is_granted = access == Access::Deploy && self.deployer_source.is_some();
         if allows(&self.subject, access, is_expired) || (is_granted && !is_expired) {
             if matches!(access, Access::Deploy | Access::Backup | Access::Operate) {
-                let is_refused = false;
-                self.write_request(request, None, is_refused);
+                let is_denied = false;
+                self.audit_request(request, None, is_denied);
             }
             return Ok(());
         }
 
         // A connection keeps the certificate that it began with. The client is made to leave,
         // because it may have the right certificate when it connects again.
-        if self.subject == Subject::Stranger || access == Access::Replicate {
-            self.leave_soon();
+        if self.subject == Subject::Unmapped || access == Access::Replicate {
+            self.schedule_disconnect();
         }
 
-        let why = self.why_refused(access, is_expired, is_granted);
-        Err(self.refusal(request, None, format!("{request} ({action}) {why}")))
+        let reason = self.denial_reason(access, is_expired, is_granted);
+        Err(self.deny(request, None, format!("{request} ({action}) {reason}")))
     }
 
     /// The end of the message of a refusal by [`Self::require`]. `is_granted` says that the client
     /// has the access as one of `--deployer-sources`.
-    fn why_refused(&self, access: Access, is_expired: bool, is_granted: bool) -> String {
+    fn denial_reason(&self, access: Access, is_expired: bool, is_granted: bool) -> String {
         let name = self.name();
-        let needed = access.needed_role();
-        let only_expiry_refuses =
+        let needed = access.required_role();
+        let is_denied_by_expiry =
             is_expired && (is_granted || allows(&self.subject, access, false));
 
         match &self.subject {
@@ -363,7 +363,7 @@ impl ClientConnection {
             _ if is_expired && self.is_user => {
                 format!("is refused for {name}: the certificate of the proxy has expired")
             }
-            Subject::Role(role) if only_expiry_refuses => format!(
+            Subject::Role(role) if is_denied_by_expiry => format!(
                 "is refused: the certificate of {name} has expired. To make a new one: {}",
                 issue_command(role)
             ),
@@ -372,9 +372,9 @@ impl ClientConnection {
             ),
             Subject::Role(role) => format!(
                 "is refused: {name} has the role {role}, and this needs {needed}. {}",
-                self.advice()
+                self.denial_hint()
             ),
-            Subject::Stranger => format!(
+            Subject::Unmapped => format!(
                 "is refused: {name} has no role here. Start the replicas with a --role-mapping for it"
             ),
             _ => "is refused: it needs a client certificate. For a browser: trimtab console"
@@ -393,7 +393,7 @@ impl ClientConnection {
                     "{} may register instances of {certified}, not of {service}. Set TRIMTAB_TLS to the directory of another certificate",
                     self.name()
                 );
-                Err(self.refusal("Registration", Some(service.as_str()), message))
+                Err(self.deny("Registration", Some(service.as_str()), message))
             }
             _ => Ok(()),
         }
@@ -407,20 +407,20 @@ impl ClientConnection {
         }
     }
 
-    /// Checks that a deployer may change `service`. `why` continues the message of a refusal.
+    /// Checks that a deployer may change `service`. `reason` continues the message of a refusal.
     ///
     /// # Errors
     /// PERMISSION_DENIED.
-    pub fn require_deployer_of(&self, service: &ServiceName, why: &str) -> Result<(), Status> {
+    pub fn require_deployer_of(&self, service: &ServiceName, reason: &str) -> Result<(), Status> {
         match self.deployed_services() {
             Some(allowed) if !allowed.iter().any(|name| **name == *service.as_str()) => {
                 let message = format!(
-                    "{} may change {}, not {service}{why}. {}",
+                    "{} may change {}, not {service}{reason}. {}",
                     self.name(),
                     allowed.join(", "),
-                    self.advice()
+                    self.denial_hint()
                 );
-                Err(self.refusal("Change", Some(service.as_str()), message))
+                Err(self.deny("Change", Some(service.as_str()), message))
             }
             _ => Ok(()),
         }
@@ -436,9 +436,9 @@ impl ClientConnection {
                 let message = format!(
                     "{} may set the instances of source {certified}, not of {}. Set TRIMTAB_TLS to the directory of another certificate",
                     self.name(),
-                    chosen_name(source)
+                    sanitize_client_name(source)
                 );
-                Err(self.refusal("Sync", None, message))
+                Err(self.deny("Sync", None, message))
             }
             _ => Ok(()),
         }
@@ -446,7 +446,7 @@ impl ClientConnection {
 
     /// The refusal of an instance that is new or would change, because the certificate of the
     /// client has expired.
-    pub fn changed_instance_refusal(&self, service: &ServiceName, instance: &InstanceId) -> Status {
+    pub fn deny_instance_change(&self, service: &ServiceName, instance: &InstanceId) -> Status {
         let name = self.name();
         let renew = match &self.subject {
             Subject::Role(role) => format!(": {}", issue_command(role)),
@@ -456,7 +456,7 @@ impl ClientConnection {
             "the certificate of {name} has expired. It can only keep instances registered, and {instance} of {service} is \
              new or would change. Replace tls.crt and tls.key in the directory that --tls or TRIMTAB_TLS names{renew}"
         );
-        self.refusal("Registration", Some(service.as_str()), message)
+        self.deny("Registration", Some(service.as_str()), message)
     }
 
     /// The identity that callers must find at an instance of `service` that serves TLS. It is taken
@@ -483,16 +483,16 @@ impl ClientConnection {
         match self.subject {
             Subject::Role(Role::Replica(Some(certified))) if certified != id => {
                 // The client may have the right certificate when it connects again.
-                self.leave_soon();
+                self.schedule_disconnect();
                 let message = format!("{} sends a message as replica {id}", self.name());
-                Err(self.refusal("Peer", None, message))
+                Err(self.deny("Peer", None, message))
             }
             _ => Ok(()),
         }
     }
 
     /// How the client can get another role.
-    fn advice(&self) -> &'static str {
+    fn denial_hint(&self) -> &'static str {
         if self.is_user {
             "Ask for a group with that role"
         } else {
@@ -501,16 +501,16 @@ impl ClientConnection {
     }
 
     /// PERMISSION_DENIED, with a line in the audit file.
-    pub(crate) fn refusal(&self, request: &str, service: Option<&str>, message: String) -> Status {
-        let is_refused = true;
-        self.write_request(request, service, is_refused);
+    pub(crate) fn deny(&self, request: &str, service: Option<&str>, message: String) -> Status {
+        let is_denied = true;
+        self.audit_request(request, service, is_denied);
         Status::permission_denied(message)
     }
 
-    fn write_request(&self, request: &str, service: Option<&str>, is_refused: bool) {
+    fn audit_request(&self, request: &str, service: Option<&str>, is_denied: bool) {
         self.audit.request(|| ClientRequest {
             identity: self.identity().map_or("", Identity::as_str).to_owned(),
-            is_refused,
+            is_denied,
             request: request.to_owned(),
             service: service.map(str::to_owned),
             address: self.address,
@@ -536,7 +536,7 @@ impl ClientConnection {
 
 /// When a new connection ends, in seconds since 1970. Then the client connects again, and uses its
 /// new certificate if it has one. The time is random, so that not all clients connect at once.
-fn renewed_by(certificate: &Certificate, now: u64, max_grace: Duration) -> u64 {
+fn connection_deadline(certificate: &Certificate, now: u64, max_grace: Duration) -> u64 {
     let due = certificate.renewal_due();
     if now < due {
         return rand::random_range(due..=due + (certificate.not_after - due) / 4);
@@ -544,9 +544,9 @@ fn renewed_by(certificate: &Certificate, now: u64, max_grace: Duration) -> u64 {
 
     // The certificate is due already, and the client has connected with it anyway. The connection
     // is kept short, so that a new certificate comes into use soon.
-    let longest_stay = (certificate.lifetime() / 100).clamp(RECONNECT_MIN, RECONNECT_MAX);
-    let ends_at = now + rand::random_range(longest_stay / 2..=longest_stay);
-    certificate.grace_ends(max_grace).min(ends_at)
+    let max_age = (certificate.lifetime() / 100).clamp(RECONNECT_SECS_MIN, RECONNECT_SECS_MAX);
+    let expires_at = now + rand::random_range(max_age / 2..=max_age);
+    certificate.grace_expires_at(max_grace).min(expires_at)
 }
 
 #[cfg(test)]
@@ -562,24 +562,24 @@ mod tests {
             not_before: 0,
             not_after: 100 * DAY,
         };
-        let ends_after = |day: u64| {
+        let expires_after = |day: u64| {
             let now = day * DAY;
-            renewed_by(&certificate, now, Duration::from_secs(DAY)) - now
+            connection_deadline(&certificate, now, Duration::from_secs(DAY)) - now
         };
-        assert!((70 * DAY..78 * DAY).contains(&ends_after(0)));
+        assert!((70 * DAY..78 * DAY).contains(&expires_after(0)));
         for day in [80, 100] {
-            assert!((RECONNECT_MAX / 2..=RECONNECT_MAX).contains(&ends_after(day)));
+            assert!((RECONNECT_SECS_MAX / 2..=RECONNECT_SECS_MAX).contains(&expires_after(day)));
         }
-        assert_eq!(ends_after(101), 0, "the grace period is over");
+        assert_eq!(expires_after(101), 0, "the grace period is over");
     }
 
     #[test]
     fn name_without_certificate_is_not_that_of_an_identity() {
         let mut client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
-        assert_eq!(client.own_id("shop-7"), "shop-7");
+        assert_eq!(client.qualified_id("shop-7"), "shop-7");
         client.subject = Subject::Anonymous;
-        let name = client.own_id("shop-7 of spiffe://trimtab/service/shop");
-        let shown = "shop-7_of_spiffe://trimtab/service/shop without certificate";
-        assert_eq!(name, shown);
+        let name = client.qualified_id("shop-7 of spiffe://trimtab/service/shop");
+        let expected = "shop-7_of_spiffe://trimtab/service/shop without certificate";
+        assert_eq!(name, expected);
     }
 }

@@ -14,14 +14,14 @@ use crate::auth::client_connection::{ClientConnection, REPLICA};
 
 /// How long requests in progress may take after the client had to leave the connection, in seconds.
 /// A replica needs it to send a snapshot.
-const REQUESTS_END_WITHIN: u64 = 60;
+const DRAIN_TIMEOUT_SECS: u64 = 60;
 
 /// How long clients without TLS are listed after they disconnected, in seconds. Some scripts run
 /// once a day.
-const PAST_FOR: u64 = 86_400;
+const PAST_RETENTION_SECS: u64 = 86_400;
 
 /// Maximum number of disconnected clients that are listed. Beyond it, the oldest is forgotten.
-const PAST_MAX: usize = 1_000;
+const PAST_CLIENTS_MAX: usize = 1_000;
 
 /// The address of a client, and what used its connection.
 pub type PastClient = (IpAddr, Vec<String>);
@@ -34,14 +34,14 @@ pub struct OpenConnections {
 
 #[derive(Debug, Default)]
 struct Inner {
-    next: AtomicU64,
-    open: Mutex<HashMap<u64, Open>>,
+    next_id: AtomicU64,
+    open: Mutex<HashMap<u64, OpenConnection>>,
     /// Clients without TLS that have disconnected, and when, in seconds since 1970.
     past: Mutex<HashMap<PastClient, u64>>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenConnection {
     client: Arc<ClientConnection>,
     /// Dropping it closes the connection.
     _close: oneshot::Sender<()>,
@@ -51,7 +51,7 @@ struct Open {
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) client: Arc<ClientConnection>,
-    number: u64,
+    id: u64,
     connections: OpenConnections,
     closed: oneshot::Receiver<()>,
 }
@@ -59,16 +59,16 @@ pub(crate) struct Entry {
 impl OpenConnections {
     pub(crate) fn add(&self, client: ClientConnection) -> Entry {
         let client = Arc::new(client);
-        let number = self.inner.next.fetch_add(1, Ordering::Relaxed);
+        let id = self.inner.next_id.fetch_add(1, Ordering::Relaxed);
         let (close, closed) = oneshot::channel();
-        let open = Open {
+        let open = OpenConnection {
             client: Arc::clone(&client),
             _close: close,
         };
-        self.lock().insert(number, open);
+        self.lock().insert(id, open);
         Entry {
             client,
-            number,
+            id,
             connections: self.clone(),
             closed,
         }
@@ -103,7 +103,7 @@ impl OpenConnections {
         let now = credentials::now();
         let mut past = self.past();
         past.insert((client.address.ip(), uses), now);
-        if past.len() > PAST_MAX {
+        if past.len() > PAST_CLIENTS_MAX {
             let oldest = past.iter().min_by_key(|(_, at)| **at);
             if let Some(oldest) = oldest.map(|(client, _)| client.clone()) {
                 past.remove(&oldest);
@@ -119,16 +119,16 @@ impl OpenConnections {
 
     /// Makes clients leave the connections whose time is over. Closes those that are still open a
     /// minute later.
-    pub fn end_old(&self, now: u64) {
+    pub fn close_expired(&self, now: u64) {
         self.past()
-            .retain(|_, at| now.saturating_sub(*at) < PAST_FOR);
+            .retain(|_, at| now.saturating_sub(*at) < PAST_RETENTION_SECS);
 
         self.lock().retain(|_, connection| {
-            let Some(overdue) = now.checked_sub(connection.client.ends_at()) else {
+            let Some(overdue) = now.checked_sub(connection.client.expires_at()) else {
                 return true;
             };
-            connection.client.leaving.cancel();
-            overdue < REQUESTS_END_WITHIN
+            connection.client.shutdown.cancel();
+            overdue < DRAIN_TIMEOUT_SECS
         });
     }
 
@@ -136,7 +136,7 @@ impl OpenConnections {
         self.inner.past.lock()
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Open>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, OpenConnection>> {
         self.inner.open.lock()
     }
 }
@@ -152,7 +152,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let open = self.connections.lock().remove(&self.number);
+        let open = self.connections.lock().remove(&self.id);
         if let Some(open) = open {
             self.connections.disconnected(&open.client);
         }

@@ -36,8 +36,8 @@ pub struct Dialer(pub Option<Arc<TlsSettings>>);
 impl TlsSettings {
     /// Refuses these identities and those of the settings. Accepts all others.
     pub(crate) fn set_revoked<'a>(&self, identities: impl Iterator<Item = &'a str>) {
-        let always = self.revoked.iter().cloned();
-        let revoked = identities.map(Into::into).chain(always).collect();
+        let configured = self.revoked.iter().cloned();
+        let revoked = identities.map(Into::into).chain(configured).collect();
         self.credentials.set_revoked(revoked);
     }
 }

@@ -15,14 +15,14 @@ use crate::callers::views::encoded_view::ack_after;
 use crate::callers::wait_after_loss::Loss;
 use crate::long_work;
 use crate::raft::transport::Peers;
-use crate::raft::transport::query::ASK_TIMEOUT;
+use crate::raft::transport::query::QUERY_TIMEOUT;
 
 /// Time that a replica with few callers waits for their acks before it answers with the current
 /// state.
-pub const WAIT_FOR_ACKS: Duration = Duration::from_millis(100);
+pub const ACK_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A list with this many acks or more takes tens of milliseconds to build.
-const LONG_LIST: usize = 50_000;
+const LARGE_LIST_THRESHOLD: usize = 50_000;
 
 /// Each caller has confirmed this revision, so a replica that is asked to wait for it answers at
 /// once.
@@ -36,7 +36,7 @@ pub struct AckCollector {
     peers: Peers,
     /// Held while a long list is built. Building one takes a thread and up to hundreds of
     /// megabytes, and cannot be cancelled.
-    long_list: tokio::sync::Mutex<()>,
+    large_list_lock: tokio::sync::Mutex<()>,
 }
 
 impl AckCollector {
@@ -51,7 +51,7 @@ impl AckCollector {
             callers,
             poller,
             peers,
-            long_list: tokio::sync::Mutex::default(),
+            large_list_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -62,28 +62,28 @@ impl AckCollector {
 
     /// Collects the acks after each replica has waited as in [`AckCollector::confirmed`].
     pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> ClusterAcks {
-        let answers = self.ask_others(services, revision, Vec::new());
-        let ((), answers) = join(self.confirmed(services, revision), answers).await;
-        let local = self.own_acks(services).await;
+        let responses = self.query_peers(services, revision, Vec::new());
+        let ((), responses) = join(self.confirmed(services, revision), responses).await;
+        let local = self.local_acks(services).await;
 
-        let ack_count: usize = answers
+        let ack_count: usize = responses
             .iter()
-            .flat_map(|(_, answer)| answer)
+            .flat_map(|(_, response)| response)
             .chain([&local])
-            .map(|answer| answer.acks.len())
+            .map(|response| response.acks.len())
             .sum();
-        let is_long = ack_count >= LONG_LIST;
-        long_work::run(is_long, || self.merge(local, answers))
+        let is_large = ack_count >= LARGE_LIST_THRESHOLD;
+        long_work::run(is_large, || self.merge(local, responses))
     }
 
     /// Only the numbers of callers at all replicas. `revisions` has the route revision of each
     /// service.
     pub async fn count(&self, services: &[ServiceName], revisions: Vec<u64>) -> ClusterAcks {
-        let answers = self.ask_others(services, NO_WAIT, revisions.clone()).await;
-        self.merge(self.own_counts(services, &revisions), answers)
+        let responses = self.query_peers(services, NO_WAIT, revisions.clone()).await;
+        self.merge(self.local_counts(services, &revisions), responses)
     }
 
-    async fn ask_others(
+    async fn query_peers(
         &self,
         services: &[ServiceName],
         when_confirmed: u64,
@@ -96,21 +96,25 @@ impl AckCollector {
         };
 
         let mut removed = self.poller.running_peers();
-        let mut answers = self.peers.ask_all(ASK_TIMEOUT, &request).await;
+        let mut responses = self.peers.query_all(QUERY_TIMEOUT, &request).await;
 
         // A removed replica is not asked, and only the next poll records its callers as lost. Until
         // then it counts as a replica that did not answer, so that its callers are waited for.
-        removed.retain(|replica| answers.iter().all(|(asked, _)| asked != replica));
-        answers.extend(removed.into_iter().map(|replica| (replica, None)));
-        answers
+        removed.retain(|replica| responses.iter().all(|(queried, _)| queried != replica));
+        responses.extend(removed.into_iter().map(|replica| (replica, None)));
+        responses
     }
 
-    fn merge(&self, local: AcksResponse, answers: Vec<(u64, Option<AcksResponse>)>) -> ClusterAcks {
+    fn merge(
+        &self,
+        local: AcksResponse,
+        responses: Vec<(u64, Option<AcksResponse>)>,
+    ) -> ClusterAcks {
         let mut cluster = ClusterAcks::default();
-        cluster.add_answer(self.peers.local().id, local);
-        for (replica, answer) in answers {
-            match answer {
-                Some(answer) => cluster.add_answer(replica, answer),
+        cluster.add_response(self.peers.local().id, local);
+        for (replica, response) in responses {
+            match response {
+                Some(response) => cluster.add_response(replica, response),
                 None => cluster.add_outage(self.poller.outage(replica)),
             }
         }
@@ -118,7 +122,7 @@ impl AckCollector {
     }
 
     /// The acks and calls in flight at this replica.
-    pub async fn own_acks(&self, services: &[ServiceName]) -> AcksResponse {
+    pub async fn local_acks(&self, services: &[ServiceName]) -> AcksResponse {
         let list = || {
             let now = self.started.elapsed();
             let replica = self.peers.local().id;
@@ -126,10 +130,10 @@ impl AckCollector {
             // The losses are read first, so that a caller that returns meanwhile still counts as
             // absent. In the other order, that caller would count as returned although its ack is
             // not in the list.
-            let response = self.own_losses(services);
+            let response = self.local_losses(services);
             let acks = services
                 .iter()
-                .flat_map(|service| self.callers.confirmations(now, service))
+                .flat_map(|service| self.callers.service_acks(now, service))
                 .map(|ack| CallerAck { replica, ..ack })
                 .collect();
             let in_flight = services
@@ -143,18 +147,18 @@ impl AckCollector {
             }
         };
 
-        if services.len() * self.callers.count() < LONG_LIST {
+        if services.len() * self.callers.count() < LARGE_LIST_THRESHOLD {
             return list();
         }
-        let _permit = self.long_list.lock().await;
+        let _permit = self.large_list_lock.lock().await;
         long_work::run(true, list)
     }
 
     /// The numbers of callers at this replica, and the numbers of callers that confirmed the
     /// revision of their service.
-    pub fn own_counts(&self, services: &[ServiceName], revisions: &[u64]) -> AcksResponse {
+    pub fn local_counts(&self, services: &[ServiceName], revisions: &[u64]) -> AcksResponse {
         let now = self.started.elapsed();
-        let response = self.own_losses(services);
+        let response = self.local_losses(services);
         let counts = services.iter().zip(revisions).map(|(service, revision)| {
             let count = self.callers.count_of(now, service, *revision);
             CallerCount {
@@ -172,7 +176,7 @@ impl AckCollector {
     }
 
     /// The part of an answer that shows whether callers are missing.
-    fn own_losses(&self, services: &[ServiceName]) -> AcksResponse {
+    fn local_losses(&self, services: &[ServiceName]) -> AcksResponse {
         let narrow = |loss: Loss| Loss {
             expected: loss.expected.for_services(services),
             ..loss
@@ -188,13 +192,13 @@ impl AckCollector {
     }
 
     /// Waits until the callers of this replica have confirmed `revision`. The time limit is
-    /// [`WAIT_FOR_ACKS`], plus more time if there are many callers, because then they delay their
+    /// [`ACK_WAIT_TIMEOUT`], plus more time if there are many callers, because then they delay their
     /// acks. An answer names each caller, so an early answer would cost more than the update
     /// itself.
     pub async fn confirmed(&self, services: &[ServiceName], revision: u64) {
         let mut changes = self.callers.changes();
         let confirmed = async {
-            while !self.callers.all_confirmed(services, revision) {
+            while !self.callers.all_acked(services, revision) {
                 // The channel closes only after `self.callers` was dropped.
                 if changes.changed().await.is_err() {
                     return;
@@ -202,8 +206,8 @@ impl AckCollector {
             }
         };
 
-        let acks_take = 2 * ack_after(self.callers.count());
+        let ack_delay = 2 * ack_after(self.callers.count());
         // A timeout is no error: the answer then lists the callers that are behind.
-        let _ = timeout(WAIT_FOR_ACKS + acks_take, confirmed).await;
+        let _ = timeout(ACK_WAIT_TIMEOUT + ack_delay, confirmed).await;
     }
 }

@@ -22,11 +22,11 @@ const CHECKSUM_BYTES: usize = 8;
 /// How often the replica checks whether its callers changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A replica with very many callers saves them at most this part of the time.
-const SAVE_PART: u32 = 10;
+const SAVE_INTERVAL_FACTOR: u32 = 10;
 
 /// Writes the numbers of callers to the data directory when they change. They are read after a
 /// restart.
-pub(super) async fn keep_current(callers: Arc<Callers>, data_dir: PathBuf) {
+pub(super) async fn persist_loop(callers: Arc<Callers>, data_dir: PathBuf) {
     let stop = &callers.cluster.stop;
 
     // A data directory with this file and without a log counts as damaged.
@@ -38,11 +38,11 @@ pub(super) async fn keep_current(callers: Arc<Callers>, data_dir: PathBuf) {
 
     let mut written = None;
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let poller = Arc::clone(&callers.poller);
         let directory = data_dir.clone();
         let save = move || {
-            let losses = poller.to_keep();
+            let losses = poller.losses_to_persist();
             if written.as_ref() != Some(&losses) {
                 write(&directory, &losses);
             }
@@ -51,8 +51,8 @@ pub(super) async fn keep_current(callers: Arc<Callers>, data_dir: PathBuf) {
         // The write is not cancelled, so it is complete when this task has ended.
         written = spawn_blocking(save).await.ok();
 
-        let pause = sleep(SAVE_INTERVAL.max(began.elapsed() * SAVE_PART));
-        if stop.run_until_cancelled(pause).await.is_none() {
+        let delay = sleep(SAVE_INTERVAL.max(started.elapsed() * SAVE_INTERVAL_FACTOR));
+        if stop.run_until_cancelled(delay).await.is_none() {
             return;
         }
     }

@@ -12,7 +12,7 @@ use crate::callers::connected::in_flight::LONG_REQUESTS_ID;
 use crate::callers::connected::process_key;
 use crate::callers::counts::CallerCounts;
 use crate::callers::kind;
-use crate::callers::wait_after_loss::{Cause, Loss, Returned};
+use crate::callers::wait_after_loss::{Cause, Loss, ReconnectCheck};
 
 /// The callers of some services, over all replicas.
 #[derive(Clone, Debug, Default)]
@@ -27,7 +27,7 @@ pub struct ClusterAcks {
     in_flight: BTreeMap<String, BTreeMap<(String, String), RequestsInFlight>>,
     pub(super) connected: CallerCounts,
     losses: BTreeMap<LossKey, Loss>,
-    answered: BTreeSet<u64>,
+    responded: BTreeSet<u64>,
     unreachable: BTreeSet<u64>,
     /// Members that any replica knows.
     members: BTreeSet<u64>,
@@ -58,34 +58,34 @@ pub struct Acks {
     /// Replicas that did not answer.
     pub unreachable: Vec<u64>,
     /// The unreachable replicas whose callers are not waited for any more.
-    pub written_off: Vec<u64>,
+    pub presumed_dead: Vec<u64>,
 }
 
 impl ClusterAcks {
-    pub fn add_answer(&mut self, replica: u64, answer: AcksResponse) {
-        self.answered.insert(replica);
-        self.members.extend(answer.members);
+    pub fn add_response(&mut self, replica: u64, response: AcksResponse) {
+        self.responded.insert(replica);
+        self.members.extend(response.members);
 
-        for ack in answer.acks {
+        for ack in response.acks {
             self.add_ack(ack);
         }
-        for in_flight in answer.in_flight {
+        for in_flight in response.in_flight {
             self.add_in_flight(in_flight);
         }
 
-        for count in answer.counts {
+        for count in response.counts {
             let sum = self.counts.entry(count.service).or_default();
             sum.callers += count.callers as usize;
             sum.confirmed += count.confirmed as usize;
             sum.rejecting += count.rejecting as usize;
             for (confirms_within_seconds, lowest) in count.lowest_behind {
-                sum.add_behind(confirms_within_seconds, lowest);
+                sum.add_lagging(confirms_within_seconds, lowest);
             }
         }
 
         self.connected
-            .add(&CallerCounts::from_messages(answer.connected));
-        for loss in answer.losses {
+            .add(&CallerCounts::from_messages(response.connected));
+        for loss in response.losses {
             self.add_loss(loss.into());
         }
     }
@@ -109,7 +109,7 @@ impl ClusterAcks {
         };
         let known = self.losses.entry(key).or_insert_with(|| loss.clone());
         known.age = known.age.min(loss.age);
-        known.expected.raise_to(&loss.expected);
+        known.expected.merge_max(&loss.expected);
     }
 
     /// If two replicas report a caller, the newest revision counts.
@@ -181,10 +181,15 @@ impl ClusterAcks {
 
     /// The acks of `services`. The reasons to wait are about all services that were requested.
     pub fn acks(&self, services: &[ServiceName], revision: u64) -> Acks {
-        self.acks_by(Returned::ByCount, services, revision)
+        self.acks_by(ReconnectCheck::ByCount, services, revision)
     }
 
-    pub fn acks_by(&self, returned: Returned, services: &[ServiceName], revision: u64) -> Acks {
+    pub fn acks_by(
+        &self,
+        reconnect_check: ReconnectCheck,
+        services: &[ServiceName],
+        revision: u64,
+    ) -> Acks {
         let callers = || services.iter().flat_map(|service| self.callers_of(service));
         let mut laggards: Vec<CallerAck> = callers()
             .filter(|caller| caller.revision < revision)
@@ -194,7 +199,7 @@ impl ClusterAcks {
 
         let mut absent = CallerCounts::default();
         let mut reasons_to_wait = Vec::new();
-        let mut written_off = self.unreachable.clone();
+        let mut presumed_dead = self.unreachable.clone();
         let delays = laggards
             .iter()
             .map(|ack| kind::confirms_within(kind::profile(ack)));
@@ -202,20 +207,20 @@ impl ClusterAcks {
         for loss in self.losses.values() {
             // Some replica cannot reach this one, but it has answered here. That answer has its
             // callers and losses, so the outage is no reason to wait.
-            if loss.is_outage && self.answered.contains(&loss.replica) {
+            if loss.is_outage && self.responded.contains(&loss.replica) {
                 continue;
             }
-            absent.raise_to(&loss.absent(&self.connected));
+            absent.merge_max(&loss.absent(&self.connected));
             extra_wait = extra_wait.max(loss.next_poll_within());
-            if let Some(reason_to_wait) = loss.reason_to_wait(&self.connected, returned) {
+            if let Some(reason_to_wait) = loss.reason_to_wait(&self.connected, reconnect_check) {
                 reasons_to_wait.push(reason_to_wait);
-                written_off.remove(&loss.replica);
+                presumed_dead.remove(&loss.replica);
             }
         }
         reasons_to_wait.dedup();
 
-        let not_asked = self.members.difference(&self.answered);
-        for replica in not_asked.filter(|replica| !self.unreachable.contains(replica)) {
+        let not_queried = self.members.difference(&self.responded);
+        for replica in not_queried.filter(|replica| !self.unreachable.contains(replica)) {
             reasons_to_wait.push(format!(
                 "replica {replica} was just added: its callers are not counted yet"
             ));
@@ -229,7 +234,7 @@ impl ClusterAcks {
             reasons_to_wait,
             extra_wait,
             unreachable: self.unreachable.iter().copied().collect(),
-            written_off: written_off.into_iter().collect(),
+            presumed_dead: presumed_dead.into_iter().collect(),
         }
     }
 }
@@ -237,7 +242,7 @@ impl ClusterAcks {
 impl Acks {
     /// Stops counting the links that have not confirmed, because a fault in another region must not
     /// stop changes in this one. Returns a warning for each of them.
-    pub(crate) fn give_up_links(&mut self) -> Vec<String> {
+    pub(crate) fn drop_lagging_links(&mut self) -> Vec<String> {
         let warnings: Vec<String> = self
             .laggards
             .extract_if(.., |caller| kind::profile(caller).is_link)
@@ -263,7 +268,7 @@ impl Acks {
 
     /// Warnings that delay no command.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let replicas = self.written_off.iter();
+        let replicas = self.presumed_dead.iter();
         replicas.map(|id| format!("replica {id} does not answer: its callers are not counted"))
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 use tracing::trace;
 use trimtab_proto::internal::v1::CallerAck;
-use trimtab_registry::name::{GroupName, PartOf, ServiceName};
+use trimtab_registry::name::{CallerService, GroupName, ServiceName};
 use trimtab_tls::Identity;
 
 use self::in_flight::RequestsByGroup;
@@ -18,7 +18,7 @@ use self::polling::PollingCallers;
 use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
 use crate::callers::counts::CallerCounts;
 use crate::callers::kind::CallerKind;
-use crate::callers::wait_after_loss::CLIENTS_RETURN_WITHIN;
+use crate::callers::wait_after_loss::CLIENT_RECONNECT_WINDOW;
 use crate::sparse_map;
 
 pub mod acked_revisions;
@@ -27,7 +27,7 @@ pub mod polling;
 
 /// How long a caller still counts after its stream broke. The process of the caller may still run
 /// and use its last view. Clients are connected to another replica within 2 seconds.
-pub const BACK_WITHIN: Duration = Duration::from_secs(3);
+pub const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
 /// Maximum number of callers of a service that are listed with id and name: those with the lowest
 /// revisions. A service can have 100,000.
@@ -49,9 +49,9 @@ pub struct CallerStats {
     /// Numbers of callers, by [`CallerKind::protocol`].
     pub by_protocol: BTreeMap<&'static str, u64>,
     /// Callers that refused the last update.
-    pub refusing: u64,
+    pub nacking: u64,
     /// Number of refused updates since the start.
-    pub refusals: u64,
+    pub nacks: u64,
 }
 
 /// How a caller follows routes.
@@ -85,20 +85,20 @@ struct Table {
     /// The streams of the callers in `broken`, in the order in which they broke.
     broken_streams: VecDeque<BrokenStream>,
     /// No caller in `broken` is forgotten before this time.
-    keeps_broken_until: Duration,
+    retain_broken_until: Duration,
     /// The sum of [`Caller::entries`] in `broken`, by identity.
     broken_entries: HashMap<Option<Identity>, usize>,
     /// The acknowledged revisions of `callers` and `broken`.
     acked: AckedRevisions,
     /// The callers with calls in flight to each service.
-    calling: BTreeSet<(ServiceName, ConnectionId)>,
+    with_in_flight: BTreeSet<(ServiceName, ConnectionId)>,
     /// The long calls to each group that an Envoy has exported last, and when.
     long_requests: BTreeMap<ServiceName, BTreeMap<GroupName, (u64, Duration)>>,
     /// The callers that have ever rejected an update. This set is small, so `count_of` searches it
     /// instead of all callers.
-    have_rejected: BTreeSet<ConnectionId>,
+    nacking_connections: BTreeSet<ConnectionId>,
     /// Number of refused updates since the start.
-    refusals: u64,
+    nacks: u64,
 }
 
 /// The newest ack of one process, which can have several streams.
@@ -131,12 +131,12 @@ impl Table {
             .find_map(|callers| callers.get(&connection))
     }
 
-    /// Forgets the callers whose streams broke at least [`BACK_WITHIN`] ago, unless
-    /// `keeps_broken_until` is still ahead.
-    fn forget_broken(&mut self, now: Duration) {
+    /// Forgets the callers whose streams broke at least [`RECONNECT_GRACE`] ago, unless
+    /// `retain_broken_until` is still ahead.
+    fn prune_broken(&mut self, now: Duration) {
         while let Some(oldest) = self.broken_streams.front()
-            && now.saturating_sub(oldest.broke_at) >= BACK_WITHIN
-            && now >= self.keeps_broken_until
+            && now.saturating_sub(oldest.broke_at) >= RECONNECT_GRACE
+            && now >= self.retain_broken_until
             && let Some(BrokenStream {
                 connection,
                 identity,
@@ -156,12 +156,12 @@ impl Table {
 
     /// Removes the acks, the rejections and the calls in flight of a caller from the indexes.
     fn forget(&mut self, connection: ConnectionId, caller: &Caller) {
-        self.have_rejected.remove(&connection);
+        self.nacking_connections.remove(&connection);
         for (service, revision) in &caller.confirmed {
             self.acked.remove(service, connection, *revision);
         }
         for (service, _) in caller.in_flight.keys() {
-            self.calling.remove(&(service.clone(), connection));
+            self.with_in_flight.remove(&(service.clone(), connection));
         }
     }
 
@@ -187,11 +187,11 @@ struct Caller {
     name: String,
     kind: CallerKind,
     zone: Box<str>,
-    part_of: Option<PartOf>,
+    part_of: Option<CallerService>,
     /// The acknowledged revision of each subscribed service. It is 0 before the first ack.
     confirmed: HashMap<ServiceName, u64>,
     /// The reason for each service whose last update the caller has refused.
-    refusals: HashMap<ServiceName, String>,
+    nacks: HashMap<ServiceName, String>,
     in_flight: RequestsByGroup,
 }
 
@@ -205,7 +205,7 @@ impl Caller {
             name,
             kind,
             confirmed: HashMap::new(),
-            refusals: HashMap::new(),
+            nacks: HashMap::new(),
             in_flight: RequestsByGroup::new(),
         }
     }
@@ -234,9 +234,9 @@ impl Caller {
             part_of: self
                 .part_of
                 .as_ref()
-                .map(PartOf::to_string)
+                .map(CallerService::to_string)
                 .unwrap_or_default(),
-            nack_message: self.refusals.get(service).cloned().unwrap_or_default(),
+            nack_message: self.nacks.get(service).cloned().unwrap_or_default(),
             ..self.unnamed_ack(service, revision)
         }
     }
@@ -285,7 +285,12 @@ impl ConnectedCallers {
     }
 
     /// Sets the zone and the release that a caller has declared. They are only shown to operators.
-    pub fn set_details(&self, connection: ConnectionId, zone: &str, part_of: Option<PartOf>) {
+    pub fn set_details(
+        &self,
+        connection: ConnectionId,
+        zone: &str,
+        part_of: Option<CallerService>,
+    ) {
         if let Some(caller) = self.lock().callers.get_mut(&connection) {
             caller.zone = zone.into();
             caller.part_of = part_of;
@@ -305,31 +310,31 @@ impl ConnectedCallers {
     }
 
     /// Number of callers of a service, and number of callers that confirmed `revision`. A caller
-    /// whose stream broke counts for [`BACK_WITHIN`].
+    /// whose stream broke counts for [`RECONNECT_GRACE`].
     pub fn count_of(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
         let mut table = self.lock();
-        table.forget_broken(now);
+        table.prune_broken(now);
 
         let mut count = table.acked.count(service, revision);
-        let behind = table
+        let lagging = table
             .acked
             .callers(service)
             .take_while(|(acked, _)| *acked < revision);
-        for (acked, connection) in behind {
+        for (acked, connection) in lagging {
             // Only callers with an open stream count as behind. A caller whose stream broke may
             // have confirmed the revision at another replica.
             if let Some(caller) = table.callers.get(&connection) {
                 let profile = caller.kind.profile.unwrap_or_default();
-                count.add_behind(profile.confirms_within_seconds, acked);
+                count.add_lagging(profile.confirms_within_seconds, acked);
             }
         }
 
         let rejecting = table
-            .have_rejected
+            .nacking_connections
             .iter()
             .filter_map(|connection| table.caller(*connection));
         count.rejecting += rejecting
-            .filter(|caller| caller.refusals.contains_key(service))
+            .filter(|caller| caller.nacks.contains_key(service))
             .count();
         drop(table);
 
@@ -346,11 +351,16 @@ impl ConnectedCallers {
         self.notify();
     }
 
-    /// Records that a stream broke. The caller still counts for [`BACK_WITHIN`], unless its
+    /// Records that a stream broke. The caller still counts for [`RECONNECT_GRACE`], unless its
     /// identity has reached the limit for broken streams.
-    pub fn broke(&self, now: Duration, connection: ConnectionId, identity: Option<&Identity>) {
+    pub fn mark_broken(
+        &self,
+        now: Duration,
+        connection: ConnectionId,
+        identity: Option<&Identity>,
+    ) {
         let mut table = self.lock();
-        table.forget_broken(now);
+        table.prune_broken(now);
 
         let caller = table
             .close(connection)
@@ -383,10 +393,10 @@ impl ConnectedCallers {
     /// Keeps the callers with broken streams for longer. Call this when this replica has lost its
     /// leader, or has just found one again. Callers that have left the replica for that reason may
     /// have to try all replicas, so they get as much time as the callers of a lost replica.
-    pub fn expect_search(&self, now: Duration) {
+    pub fn expect_reconnects(&self, now: Duration) {
         let mut table = self.lock();
-        table.forget_broken(now);
-        table.keeps_broken_until = now + CLIENTS_RETURN_WITHIN;
+        table.prune_broken(now);
+        table.retain_broken_until = now + CLIENT_RECONNECT_WINDOW;
     }
 
     /// The replica refused or closed a stream of a caller, because it is overloaded. Commands then
@@ -421,8 +431,8 @@ impl ConnectedCallers {
         if let Some(caller) = table.callers.get_mut(&connection)
             && let Some(revision) = caller.confirmed.remove(service)
         {
-            caller.refusals.remove(service);
-            sparse_map::shrink(&mut caller.refusals);
+            caller.nacks.remove(service);
+            sparse_map::shrink(&mut caller.nacks);
             sparse_map::shrink(&mut caller.confirmed);
 
             table.counts.update(service, &caller.kind.origin, |count| {
@@ -443,8 +453,8 @@ impl ConnectedCallers {
             && *confirmed < revision
         {
             let before = std::mem::replace(confirmed, revision);
-            if !caller.refusals.is_empty() {
-                caller.refusals.remove(service);
+            if !caller.nacks.is_empty() {
+                caller.nacks.remove(service);
             }
             trace!(
                 %service,
@@ -464,20 +474,20 @@ impl ConnectedCallers {
 
     /// The caller refused an update of a service and keeps its last view. Ignored without a
     /// subscription.
-    pub fn refuse(&self, connection: ConnectionId, service: &ServiceName, reason: String) {
+    pub fn record_nack(&self, connection: ConnectionId, service: &ServiceName, reason: String) {
         let table = &mut *self.lock();
         if let Some(caller) = table.callers.get_mut(&connection)
             && caller.confirmed.contains_key(service)
         {
-            table.refusals += 1;
-            table.have_rejected.insert(connection);
-            caller.refusals.insert(service.clone(), reason);
+            table.nacks += 1;
+            table.nacking_connections.insert(connection);
+            caller.nacks.insert(service.clone(), reason);
         }
     }
 
     /// Whether all callers of these services have confirmed `revision`, on each of their streams.
-    /// [`ConnectedCallers::confirmations`] counts a caller with two streams once.
-    pub fn all_confirmed(&self, services: &[ServiceName], revision: u64) -> bool {
+    /// [`ConnectedCallers::service_acks`] counts a caller with two streams once.
+    pub fn all_acked(&self, services: &[ServiceName], revision: u64) -> bool {
         let table = self.lock();
         let mut lowest = services
             .iter()
@@ -486,10 +496,10 @@ impl ConnectedCallers {
     }
 
     /// The ack of each caller of a service. A caller with two streams counts once.
-    pub fn confirmations(&self, now: Duration, service: &ServiceName) -> Vec<CallerAck> {
+    pub fn service_acks(&self, now: Duration, service: &ServiceName) -> Vec<CallerAck> {
         let polling = self.polling_acks(service);
         let mut table = self.lock();
-        table.forget_broken(now);
+        table.prune_broken(now);
 
         let mut newest: HashMap<u64, ProcessAck<'_>> = HashMap::new();
         // The revisions come in ascending order, so the newest ack of each process stays.
@@ -542,13 +552,13 @@ impl ConnectedCallers {
         }
 
         let table = self.lock();
-        caller_stats.refusals = table.refusals;
+        caller_stats.nacks = table.nacks;
         for caller in table.callers.values() {
             *caller_stats
                 .by_protocol
                 .entry(caller.kind.protocol)
                 .or_default() += 1;
-            caller_stats.refusing += u64::from(!caller.refusals.is_empty());
+            caller_stats.nacking += u64::from(!caller.nacks.is_empty());
         }
         caller_stats
     }

@@ -47,7 +47,7 @@ impl CallerCounts {
     }
 
     /// Raises each count to the count in `other`, if that is higher.
-    pub fn raise_to(&mut self, other: &CallerCounts) {
+    pub fn merge_max(&mut self, other: &CallerCounts) {
         for (service, origin, least) in other.iter() {
             self.update(service, origin, |count| count.max(least));
         }

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use trimtab_registry::name::PartOf;
+use trimtab_registry::name::CallerService;
 use trimtab_registry::state::Registry;
 
 /// The index is built again after this time, or after so many times the duration of its last build.
-const REBUILD_AFTER: Duration = Duration::from_secs(2);
-const REBUILD_AFTER_BUILDS: u32 = 100;
+const CACHE_TTL_MIN: Duration = Duration::from_secs(2);
+const CACHE_TTL_FACTOR: u32 = 100;
 
 /// The release of each host. `None`: the host has instances of several releases.
 #[derive(Debug, Default)]
-pub(crate) struct Hosts(HashMap<IpAddr, Option<PartOf>>);
+pub(crate) struct Hosts(HashMap<IpAddr, Option<CallerService>>);
 
 /// Keeps a recent index. Only a replica that needs one builds it.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Hosts {
                 let Ok(address) = instance.address().as_str().parse::<SocketAddr>() else {
                     continue;
                 };
-                let release = Some(PartOf {
+                let release = Some(CallerService {
                     service: service.name().clone(),
                     group: Some(instance.group().clone()),
                 });
@@ -44,7 +44,7 @@ impl Hosts {
     }
 
     /// The release on this host, if it is the only one there.
-    pub(crate) fn release_at(&self, host: IpAddr) -> Option<PartOf> {
+    pub(crate) fn release_at(&self, host: IpAddr) -> Option<CallerService> {
         self.0.get(&host.to_canonical())?.clone()
     }
 }
@@ -57,7 +57,7 @@ impl HostsCache {
 
         let (_, hosts) = cached.get_or_insert_with(|| {
             let hosts = Arc::new(Hosts::new(&registry()));
-            let valid_for = REBUILD_AFTER.max(now.elapsed() * REBUILD_AFTER_BUILDS);
+            let valid_for = CACHE_TTL_MIN.max(now.elapsed() * CACHE_TTL_FACTOR);
             (now + valid_for, hosts)
         });
         Arc::clone(hosts)

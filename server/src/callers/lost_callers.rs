@@ -4,31 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::callers::counts::CallerCounts;
-use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
+use crate::callers::wait_after_loss::{CLIENT_RECONNECT_WINDOW, Cause, Loss};
 
 /// The result of one poll of a replica.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum PollResult {
     /// The replica has answered. `run` changes when the replica restarts.
     Running { run: u64, counts: CallerCounts },
     /// The replica is stopping, or its machine refuses connections. Its callers notice that at
     /// once.
     Stopped,
     /// The replica does not answer: it may hang, or be cut off. Its callers may still wait for it.
-    Silent,
+    Unresponsive,
 }
 
 /// The callers of all replicas, and the recent losses. A clone costs little.
 #[derive(Clone, Debug)]
 pub struct LostCallers {
-    own_id: u64,
+    local_id: u64,
     /// The replicas that answered the last poll, including this one.
     running: BTreeMap<u64, RunningReplica>,
     /// The members that did not answer.
     outages: BTreeMap<u64, Outage>,
     /// The losses that are not outages, by replica and cause. Losses with the same replica and
     /// cause are merged, which bounds their number.
-    losses: BTreeMap<(u64, Cause), Expected>,
+    losses: BTreeMap<(u64, Cause), ExpectedCallers>,
 }
 
 #[derive(Clone, Debug)]
@@ -42,17 +42,17 @@ struct Outage {
     /// The run that answered last, if any.
     run: Option<u64>,
     cause: Cause,
-    expected: Expected,
+    expected: ExpectedCallers,
 }
 
 /// Callers that must return.
 #[derive(Clone, Debug, Default)]
-struct Expected {
+struct ExpectedCallers {
     since: Duration,
     counts: CallerCounts,
 }
 
-impl Expected {
+impl ExpectedCallers {
     fn loss(&self, now: Duration, replica: u64, cause: Cause) -> Loss {
         Loss {
             replica,
@@ -65,33 +65,33 @@ impl Expected {
 }
 
 impl LostCallers {
-    /// The state of the new replica `own_id`.
-    pub fn new(own_id: u64) -> LostCallers {
+    /// The state of the new replica `local_id`.
+    pub fn new(local_id: u64) -> LostCallers {
         LostCallers {
-            own_id,
+            local_id,
             running: BTreeMap::new(),
             outages: BTreeMap::new(),
             losses: BTreeMap::new(),
         }
     }
 
-    /// The state after a restart. `kept` is from [`LostCallers::to_keep`]. The ages of the kept
+    /// The state after a restart. `persisted` is from [`LostCallers::losses_to_persist`]. The ages of the kept
     /// losses begin again at zero.
-    pub fn after_restart(own_id: u64, kept: Vec<Loss>) -> LostCallers {
-        let mut lost = LostCallers::new(own_id);
+    pub fn after_restart(local_id: u64, persisted: Vec<Loss>) -> LostCallers {
+        let mut lost = LostCallers::new(local_id);
         lost.record(
             Duration::ZERO,
-            own_id,
+            local_id,
             Cause::Stopped,
             &CallerCounts::default(),
         );
 
-        for loss in kept {
+        for loss in persisted {
             if loss.is_outage {
                 let outage = Outage {
                     run: None,
                     cause: loss.cause,
-                    expected: Expected {
+                    expected: ExpectedCallers {
                         since: Duration::ZERO,
                         counts: loss.expected,
                     },
@@ -112,13 +112,13 @@ impl LostCallers {
     pub fn update(
         &mut self,
         now: Duration,
-        answers: BTreeMap<u64, Answer>,
+        results: BTreeMap<u64, PollResult>,
         quorum: &BTreeSet<u64>,
     ) {
-        self.forget_old(now);
+        self.prune_expired(now);
         self.count_shed(now);
-        self.find_outages(now, &answers);
-        self.update_outages(now, &answers, quorum);
+        self.find_outages(now, &results);
+        self.update_outages(now, &results, quorum);
 
         if quorum.is_empty() {
             for expected in self.losses.values_mut() {
@@ -126,11 +126,13 @@ impl LostCallers {
             }
         }
 
-        let running = answers
+        let running = results
             .into_iter()
-            .filter_map(|(replica, answer)| match answer {
-                Answer::Running { run, counts } => Some((replica, RunningReplica { run, counts })),
-                Answer::Stopped | Answer::Silent => None,
+            .filter_map(|(replica, result)| match result {
+                PollResult::Running { run, counts } => {
+                    Some((replica, RunningReplica { run, counts }))
+                }
+                PollResult::Stopped | PollResult::Unresponsive => None,
             });
         self.running = running.collect();
     }
@@ -139,26 +141,27 @@ impl LostCallers {
     fn update_outages(
         &mut self,
         now: Duration,
-        answers: &BTreeMap<u64, Answer>,
+        results: &BTreeMap<u64, PollResult>,
         quorum: &BTreeSet<u64>,
     ) {
         for (replica, mut outage) in std::mem::take(&mut self.outages) {
-            match answers.get(&replica) {
+            match results.get(&replica) {
                 // The same process answers again. It reports its callers and losses itself, so the
                 // outage is dropped.
-                Some(Answer::Running { run, .. }) if outage.run.is_none_or(|old| old == *run) => {}
+                Some(PollResult::Running { run, .. })
+                    if outage.run.is_none_or(|old| old == *run) => {}
                 // The replica has restarted, so the callers of its earlier run are lost.
-                Some(Answer::Running { .. }) => {
+                Some(PollResult::Running { .. }) => {
                     self.record(now, replica, Cause::Stopped, &outage.expected.counts);
                 }
                 // The replica was removed from the cluster.
                 None => {
-                    let Expected { since, counts } = outage.expected;
+                    let ExpectedCallers { since, counts } = outage.expected;
                     self.record(since, replica, outage.cause, &counts);
                 }
-                Some(answer) => {
+                Some(result) => {
                     let has_ended =
-                        outage.cause == Cause::Hung && matches!(answer, Answer::Stopped);
+                        outage.cause == Cause::Hung && matches!(result, PollResult::Stopped);
                     if has_ended {
                         outage.cause = Cause::Stopped;
                     }
@@ -174,30 +177,30 @@ impl LostCallers {
     }
 
     /// Begins an outage for each replica whose last run does not answer.
-    fn find_outages(&mut self, now: Duration, answers: &BTreeMap<u64, Answer>) {
-        let replicas: BTreeSet<u64> = answers.keys().chain(self.running.keys()).copied().collect();
+    fn find_outages(&mut self, now: Duration, results: &BTreeMap<u64, PollResult>) {
+        let replicas: BTreeSet<u64> = results.keys().chain(self.running.keys()).copied().collect();
         for replica in replicas {
             let before = self.running.get(&replica);
             let run = before.map(|before| before.run);
             let is_same_run = matches!(
-                answers.get(&replica),
-                Some(Answer::Running { run: new, .. }) if run.is_none_or(|old| old == *new)
+                results.get(&replica),
+                Some(PollResult::Running { run: new, .. }) if run.is_none_or(|old| old == *new)
             );
             if is_same_run || self.outages.contains_key(&replica) {
                 continue;
             }
 
-            let counts = before.map(|before| self.in_cluster(replica, &before.counts));
+            let counts = before.map(|before| self.cluster_totals(replica, &before.counts));
             let outage = Outage {
                 run,
-                // A replica without an entry in `answers` was removed from the cluster. It ends its
+                // A replica without an entry in `results` was removed from the cluster. It ends its
                 // streams itself, so it counts as stopped.
-                cause: if answers.contains_key(&replica) {
+                cause: if results.contains_key(&replica) {
                     Cause::Hung
                 } else {
                     Cause::Stopped
                 },
-                expected: Expected {
+                expected: ExpectedCallers {
                     since: now,
                     counts: counts.unwrap_or_default(),
                 },
@@ -206,12 +209,17 @@ impl LostCallers {
         }
     }
 
-    fn forget_old(&mut self, now: Duration) {
-        self.losses
-            .retain(|(replica, cause), expected| !expected.loss(now, *replica, *cause).is_over());
+    fn prune_expired(&mut self, now: Duration) {
+        self.losses.retain(|(replica, cause), expected| {
+            !expected.loss(now, *replica, *cause).is_expired()
+        });
 
         for (replica, outage) in &mut self.outages {
-            if outage.expected.loss(now, *replica, outage.cause).is_over() {
+            if outage
+                .expected
+                .loss(now, *replica, outage.cause)
+                .is_expired()
+            {
                 outage.expected.counts = CallerCounts::default();
             }
         }
@@ -224,9 +232,9 @@ impl LostCallers {
         for cause in [Cause::Shed, Cause::ShedXds] {
             let since = self
                 .losses
-                .get(&(self.own_id, cause))
+                .get(&(self.local_id, cause))
                 .map(|shed| shed.since);
-            let Some(since) = since.filter(|since| now < *since + CLIENTS_RETURN_WITHIN) else {
+            let Some(since) = since.filter(|since| now < *since + CLIENT_RECONNECT_WINDOW) else {
                 continue;
             };
 
@@ -235,32 +243,32 @@ impl LostCallers {
                 most.add(&replica.counts);
             }
             for loss in self.losses(now) {
-                most.raise_to(&loss.expected);
+                most.merge_max(&loss.expected);
             }
-            self.record(since, self.own_id, cause, &most);
+            self.record(since, self.local_id, cause, &most);
         }
     }
 
     /// Records that this replica ends the streams of callers, or has refused callers. `counts` has
     /// the callers of this replica.
-    pub fn record_own(&mut self, now: Duration, cause: Cause, counts: &CallerCounts) {
+    pub fn record_local(&mut self, now: Duration, cause: Cause, counts: &CallerCounts) {
         self.record(
             now,
-            self.own_id,
+            self.local_id,
             cause,
-            &self.in_cluster(self.own_id, counts),
+            &self.cluster_totals(self.local_id, counts),
         );
     }
 
     fn record(&mut self, since: Duration, replica: u64, cause: Cause, counts: &CallerCounts) {
         let expected = self.losses.entry((replica, cause)).or_default();
         expected.since = expected.since.max(since);
-        expected.counts.raise_to(counts);
+        expected.counts.merge_max(counts);
     }
 
     /// Adds to the `counts` of a replica the counts that the other replicas have for the same
     /// services and origins.
-    fn in_cluster(&self, replica: u64, counts: &CallerCounts) -> CallerCounts {
+    fn cluster_totals(&self, replica: u64, counts: &CallerCounts) -> CallerCounts {
         let mut sum = counts.clone();
         for (_, other) in self.running.iter().filter(|(id, _)| **id != replica) {
             for (service, origin, _) in counts.iter() {
@@ -274,7 +282,9 @@ impl LostCallers {
     /// The other replicas that answered the last poll.
     pub fn running_peers(&self) -> Vec<u64> {
         let running = self.running.keys().copied();
-        running.filter(|replica| *replica != self.own_id).collect()
+        running
+            .filter(|replica| *replica != self.local_id)
+            .collect()
     }
 
     /// The losses that are not over.
@@ -289,7 +299,7 @@ impl LostCallers {
             .map(|((replica, cause), expected)| expected.loss(now, *replica, *cause));
         outages
             .chain(others)
-            .filter(|loss| !loss.is_over())
+            .filter(|loss| !loss.is_expired())
             .collect()
     }
 
@@ -312,9 +322,9 @@ impl LostCallers {
 
     /// The losses that there would be after a crash of this replica with these `counts`, without
     /// ages.
-    pub fn to_keep(&self, now: Duration, counts: &CallerCounts) -> Vec<Loss> {
+    pub fn losses_to_persist(&self, now: Duration, counts: &CallerCounts) -> Vec<Loss> {
         let mut crashed = self.clone();
-        crashed.record_own(now, Cause::Stopped, counts);
+        crashed.record_local(now, Cause::Stopped, counts);
         let mut losses = crashed.losses(now);
         for loss in &mut losses {
             loss.age = Duration::ZERO;

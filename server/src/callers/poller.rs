@@ -11,11 +11,11 @@ use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
 
 use crate::callers::connected::{ConnectedCallers, Protocol};
 use crate::callers::counts::CallerCounts;
-use crate::callers::lost_callers::{Answer, LostCallers};
-use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
+use crate::callers::lost_callers::{LostCallers, PollResult};
+use crate::callers::wait_after_loss::{CLIENT_RECONNECT_WINDOW, Cause, Loss};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
-use crate::raft::transport::heartbeat::{HEARTBEAT_INTERVAL, PeerState, Reach};
+use crate::raft::transport::heartbeat::{HEARTBEAT_INTERVAL, PeerState, Reachability};
 use crate::tasks::ticks;
 
 #[derive(Debug)]
@@ -71,48 +71,49 @@ impl Poller {
             // counts are taken first, and all answers must be newer than they are.
             let counted_at = Instant::now();
             let (_, counts) = self.callers.counts();
-            let is_old =
-                |peer: &PeerState| peer.reach == Reach::Answered && peer.answered_at < counted_at;
+            let is_old = |peer: &PeerState| {
+                peer.reach == Reachability::Responsive && peer.last_response_at < counted_at
+            };
             drop(table.wait_for(|table| !table.values().any(is_old)).await);
 
-            let Some((answers, mut quorum)) = self.answers(counts, &mut parsed) else {
+            let Some((results, mut quorum)) = self.results(counts, &mut parsed) else {
                 continue;
             };
             // Callers cannot connect yet. With an empty quorum, their time to return does not run.
             if settles_at.is_some_and(|at| Instant::now() < at) {
                 quorum.clear();
             }
-            self.lost().update(self.now(), answers, &quorum);
+            self.lost().update(self.now(), results, &quorum);
         }
     }
 
     /// The state of all members, and the quorum that they know. `None` while the first heartbeat to
     /// a member is on its way.
-    fn answers(
+    fn results(
         &self,
         counts: CallerCounts,
         parsed: &mut ParsedCounts,
-    ) -> Option<(BTreeMap<u64, Answer>, BTreeSet<u64>)> {
+    ) -> Option<(BTreeMap<u64, PollResult>, BTreeSet<u64>)> {
         let table = self.peers.table().borrow().clone();
         let others = self.peers.ids();
         parsed.retain(|id, _| others.contains(id));
 
         let run = self.run;
-        let mut answers =
-            BTreeMap::from([(self.peers.local().id, Answer::Running { run, counts })]);
+        let mut results =
+            BTreeMap::from([(self.peers.local().id, PollResult::Running { run, counts })]);
         let mut quorum: BTreeSet<u64> = self.quorum().into_iter().collect();
         for id in others {
             let peer = table.get(&id)?;
             let last = &peer.last;
-            if peer.reach == Reach::Answered {
+            if peer.reach == Reachability::Responsive {
                 quorum.extend(&last.quorum);
             }
 
-            let answer = match peer.reach {
-                Reach::Silent => Answer::Silent,
-                Reach::Ended => Answer::Stopped,
-                Reach::Answered if last.is_stopping => Answer::Stopped,
-                Reach::Answered => {
+            let result = match peer.reach {
+                Reachability::Unresponsive => PollResult::Unresponsive,
+                Reachability::Exited => PollResult::Stopped,
+                Reachability::Responsive if last.is_stopping => PollResult::Stopped,
+                Reachability::Responsive => {
                     let known = parsed.entry(id).or_default();
                     if known.run != last.run || known.version != last.version {
                         *known = PeerCounts {
@@ -121,19 +122,19 @@ impl Poller {
                             counts: CallerCounts::from_messages(last.counts.clone()),
                         };
                     }
-                    Answer::Running {
+                    PollResult::Running {
                         run: last.run,
                         counts: known.counts.clone(),
                     }
                 }
             };
-            answers.insert(id, answer);
+            results.insert(id, result);
         }
-        Some((answers, quorum))
+        Some((results, quorum))
     }
 
     /// The fields of the answer to a heartbeat that are about callers.
-    pub fn answer(&self, request: &HeartbeatRequest) -> HeartbeatResponse {
+    pub fn handle_heartbeat(&self, request: &HeartbeatRequest) -> HeartbeatResponse {
         let (version, counts) = self.callers.counts();
         let is_known = (request.known_run, request.known_version) == (self.run, version);
         HeartbeatResponse {
@@ -176,31 +177,32 @@ impl Poller {
 
     /// Whether a replica that does not answer may have had callers in the last seconds.
     pub fn was_serving(&self, replica: u64) -> bool {
-        self.outage(replica).age < CLIENTS_RETURN_WITHIN
+        self.outage(replica).age < CLIENT_RECONNECT_WINDOW
     }
 
     /// Records all local callers as lost. This must be called before the replica ends all streams
     /// of its callers.
     pub fn stopping(&self) {
         let (_, counts) = self.callers.counts();
-        self.lost().record_own(self.now(), Cause::Stopped, &counts);
+        self.lost()
+            .record_local(self.now(), Cause::Stopped, &counts);
     }
 
     /// Records the loss of the xDS port. This must be called before the replica ends the streams of
     /// its xDS callers.
-    pub fn closing_xds_port(&self) {
+    pub fn on_xds_port_closing(&self) {
         let (_, counts) = self.callers.counts();
         self.lost()
-            .record_own(self.now(), Cause::XdsPortClosed, &counts);
+            .record_local(self.now(), Cause::XdsPortClosed, &counts);
     }
 
     /// The losses to store for the time after a restart.
-    pub fn to_keep(&self) -> Vec<Loss> {
+    pub fn losses_to_persist(&self) -> Vec<Loss> {
         // This works on a copy, so that the lock is free while many counts are added.
         let lost = self.lost().clone();
         let now = self.now();
         let (_, counts) = self.callers.counts();
-        lost.to_keep(now, &counts)
+        lost.losses_to_persist(now, &counts)
     }
 
     /// Members that take part in consensus, as far as this replica knows.
@@ -219,7 +221,7 @@ impl Poller {
             (Protocol::Xds, Cause::ShedXds),
         ] {
             if self.callers.take_shed(protocol) {
-                lost.record_own(self.now(), cause, &CallerCounts::default());
+                lost.record_local(self.now(), cause, &CallerCounts::default());
             }
         }
         lost

@@ -16,7 +16,7 @@ use crate::raft::health::Health;
 /// State of the replica. Streams read it each time they are woken, so it uses atomics.
 #[derive(Debug, Default)]
 pub struct ServerState {
-    is_cut_off: AtomicBool,
+    is_isolated: AtomicBool,
     is_stopping: AtomicBool,
     streams: Mutex<Streams>,
 }
@@ -53,8 +53,8 @@ impl ServerState {
                 Some(Ok(())) = async { Some(revoked.as_mut()?.changed().await) } => {}
             }
 
-            let is_cut_off = health.borrow_and_update().is_cut_off();
-            if self.is_cut_off.swap(is_cut_off, Ordering::AcqRel) != is_cut_off {
+            let is_isolated = health.borrow_and_update().is_isolated();
+            if self.is_isolated.swap(is_isolated, Ordering::AcqRel) != is_isolated {
                 on_change();
             }
             self.notify_all();
@@ -64,9 +64,9 @@ impl ServerState {
         self.notify_all();
     }
 
-    /// A copy of [`Health::is_cut_off`], which thousands of streams can read without a lock.
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.is_cut_off.load(Ordering::Acquire)
+    /// A copy of [`Health::is_isolated`], which thousands of streams can read without a lock.
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.is_isolated.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -18,19 +18,19 @@ pub use trimtab_proto::internal::v1::LossCause as Cause;
 /// Maximum time for a caller with the client crate to reconnect. Such a caller finds a dead
 /// connection within 4 seconds (`client/src/registry/replica.rs`), and needs as long to find
 /// another replica.
-pub const CLIENTS_RETURN_WITHIN: Duration = Duration::from_secs(8);
+pub const CLIENT_RECONNECT_WINDOW: Duration = Duration::from_secs(8);
 
 /// Maximum time for an xDS caller to reconnect after its connection was closed. gRPC waits up to
 /// 120 seconds between two attempts, plus up to 20 %.
-pub const XDS_RETURNS_WITHIN: Duration = Duration::from_secs(150);
+pub const XDS_RECONNECT_WINDOW: Duration = Duration::from_secs(150);
 
 /// Maximum time for an xDS caller to reconnect if its replica hangs, or the machine of the replica
 /// is gone. gRPC sends a ping after 5 minutes, and waits 20 seconds for the answer. Then it may try
 /// the same replica again. Measured: 350 seconds.
-pub const XDS_LEAVES_HUNG_WITHIN: Duration = Duration::from_secs(420);
+pub const XDS_HANG_DETECTION_WINDOW: Duration = Duration::from_secs(420);
 
 /// Maximum number of origins that one message names.
-const NAMED_MAX: usize = 5;
+const LISTED_MAX: usize = 5;
 
 /// An event at which callers lost their connection to a replica, or got none.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -46,7 +46,7 @@ pub struct Loss {
 
 /// When lost xDS callers count as returned.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Returned {
+pub enum ReconnectCheck {
     /// When their number is back. A new process with the same origin can stand in for a lost one.
     ByCount,
     /// Only when their time is over. For changes that cannot be taken back.
@@ -55,31 +55,31 @@ pub enum Returned {
 
 impl Loss {
     /// The remaining time in which callers of any service may be lost, whatever the counts say.
-    fn uncounted_for(&self) -> Duration {
+    fn unconditional_wait(&self) -> Duration {
         let time = match self.cause {
             Cause::XdsPortClosed => Duration::ZERO,
             Cause::Hung | Cause::Stopped | Cause::Shed | Cause::Unspecified => {
-                CLIENTS_RETURN_WITHIN
+                CLIENT_RECONNECT_WINDOW
             }
             // A refused stream names no service, so its caller is in no count. Only waiting for the
             // whole time covers that caller.
-            Cause::ShedXds => XDS_RETURNS_WITHIN,
+            Cause::ShedXds => XDS_RECONNECT_WINDOW,
         };
         time.saturating_sub(self.age)
     }
 
     /// The remaining time in which xDS callers may be lost.
-    fn counted_for(&self) -> Duration {
+    fn conditional_wait(&self) -> Duration {
         let time = match self.cause {
-            Cause::Shed => CLIENTS_RETURN_WITHIN,
-            Cause::Stopped | Cause::XdsPortClosed | Cause::ShedXds => XDS_RETURNS_WITHIN,
-            Cause::Hung | Cause::Unspecified => XDS_LEAVES_HUNG_WITHIN,
+            Cause::Shed => CLIENT_RECONNECT_WINDOW,
+            Cause::Stopped | Cause::XdsPortClosed | Cause::ShedXds => XDS_RECONNECT_WINDOW,
+            Cause::Hung | Cause::Unspecified => XDS_HANG_DETECTION_WINDOW,
         };
         time.saturating_sub(self.age)
     }
 
-    pub fn is_over(&self) -> bool {
-        self.counted_for().is_zero()
+    pub fn is_expired(&self) -> bool {
+        self.conditional_wait().is_zero()
     }
 
     /// The callers that are still expected, and are not `connected`.
@@ -97,8 +97,8 @@ impl Loss {
     /// The remaining time in which callers of this origin may be lost.
     fn time_left(&self, origin: &Origin) -> Duration {
         match origin {
-            Origin::Immediately => self.uncounted_for(),
-            Origin::WithBackoff(_) => self.counted_for(),
+            Origin::Immediately => self.unconditional_wait(),
+            Origin::WithBackoff(_) => self.conditional_wait(),
             Origin::AtNextPoll { within_seconds, .. } => match self.cause {
                 Cause::Hung | Cause::Stopped | Cause::Unspecified => {
                     Duration::from_secs((*within_seconds).into()).saturating_sub(self.age)
@@ -121,22 +121,26 @@ impl Loss {
     }
 
     /// Why a caller may use an older route because of this loss. `None` if none can.
-    pub fn reason_to_wait(&self, connected: &CallerCounts, returned: Returned) -> Option<String> {
+    pub fn reason_to_wait(
+        &self,
+        connected: &CallerCounts,
+        reconnect_check: ReconnectCheck,
+    ) -> Option<String> {
         let absent = self.absent(connected);
-        let may_stand_in = returned == Returned::ByTime
+        let count_is_ambiguous = reconnect_check == ReconnectCheck::ByTime
             && self.expected.has_callers_with_backoff()
-            && !self.is_over();
-        let waits_for_xds = may_stand_in || absent.has_callers_with_backoff();
+            && !self.is_expired();
+        let waits_for_xds = count_is_ambiguous || absent.has_callers_with_backoff();
         let waits_for_poll = !self.next_poll_within().is_zero();
 
-        let left = if waits_for_xds {
-            self.counted_for()
+        let remaining = if waits_for_xds {
+            self.conditional_wait()
         } else if waits_for_poll {
             self.next_poll_within()
         } else {
-            self.uncounted_for()
+            self.unconditional_wait()
         };
-        if left.is_zero() {
+        if remaining.is_zero() {
             return None;
         }
 
@@ -148,14 +152,14 @@ impl Loss {
             Cause::Shed | Cause::ShedXds => "was overloaded and refused callers",
         };
         let callers = match describe_callers(&absent) {
-            Some(named) => format!("Not connected again: {named}. They"),
-            None if may_stand_in || waits_for_poll => {
+            Some(names) => format!("Not connected again: {names}. They"),
+            None if count_is_ambiguous || waits_for_poll => {
                 "Some of its callers cannot be told from new ones. They".to_owned()
             }
             None => "Its callers".to_owned(),
         };
 
-        let seconds = left.as_secs_f64().ceil();
+        let seconds = remaining.as_secs_f64().ceil();
         let mut reason_to_wait = format!(
             "replica {replica} {event}. {callers} may use an older route for at most {seconds} s more"
         );
@@ -181,11 +185,11 @@ fn describe_callers(callers: &CallerCounts) -> Option<String> {
         Origin::WithBackoff(name) => format!("{count} × {}", quoted(name)),
         Origin::AtNextPoll { kind, .. } => format!("{count} × {kind}"),
     };
-    let mut named: Vec<String> = origins.iter().take(NAMED_MAX).map(name).collect();
-    if origins.len() > NAMED_MAX {
-        named.push("others".to_owned());
+    let mut names: Vec<String> = origins.iter().take(LISTED_MAX).map(name).collect();
+    if origins.len() > LISTED_MAX {
+        names.push("others".to_owned());
     }
-    (!named.is_empty()).then(|| named.join(", "))
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 impl From<&Loss> for v1::Loss {

@@ -132,25 +132,24 @@ where
             Some(id) if !client.is_forwarded => {
                 forward_to(cluster, id, request.clone(), &client.identity, &forward).await
             }
-            Some(_) | None => Err(not_leading(cluster)),
+            Some(_) | None => Err(no_leader_error(cluster)),
         };
-        let refused = match result {
-            Ok(answer) => return Ok(answer),
+        let error = match result {
+            Ok(response) => return Ok(response),
             Err(status) => status,
         };
 
         // UNAVAILABLE means that nothing was changed, so it is safe to retry. A forwarded request
         // is not retried here: the replica that forwarded it retries, and can reach the next
         // leader.
-        if refused.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline
-        {
-            return Err(refused);
+        if error.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline {
+            return Err(error);
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-fn not_leading(cluster: &Cluster) -> Status {
+fn no_leader_error(cluster: &Cluster) -> Status {
     Status::unavailable(format!(
         "replica {} has no leader, and only a leader can make this change. To see which replicas \
          are down: trimtab cluster status",
@@ -179,9 +178,9 @@ where
         .metadata_mut()
         .insert_bin(FORWARDED_FOR, forwarded_for);
 
-    let answer = forward(Leader::new(channel), request);
-    match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, answer).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+    let response = forward(Leader::new(channel), request);
+    match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, response).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
         // An error without a source came from the leader. Otherwise the connection broke, and the
         // leader may have made the change.
         Ok(Err(status)) if std::error::Error::source(&status).is_none() => Err(status),
@@ -227,7 +226,7 @@ async fn change(
             error,
             ProposeError::Members(
                 ChangeError::LosesQuorum { .. }
-                    | ChangeError::NoAnswer { .. }
+                    | ChangeError::Unresponsive { .. }
                     | ChangeError::InProgress
             )
         );
@@ -267,16 +266,16 @@ async fn add(
 /// Asks the replica at `address` for its id, and checks that it can join.
 async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, Member), Status> {
     let local = cluster.peers.local();
-    let ask = |at: String| async move {
-        let answer = identify_at(&local.dialer, &at, 0, local.id, local.contact.disk_id).await;
-        answer.map_err(|error| {
+    let identify = |at: String| async move {
+        let response = identify_at(&local.dialer, &at, 0, local.id, local.contact.disk_id).await;
+        response.map_err(|error| {
             Status::failed_precondition(format!(
                 "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
             ))
         })
     };
 
-    let found = ask(address.to_owned()).await?;
+    let found = identify(address.to_owned()).await?;
     let id = found.replica_id;
     if found.cluster_id != 0 && found.cluster_id != local.cluster_id {
         return Err(Status::failed_precondition(format!(
@@ -294,18 +293,18 @@ async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, 
         )));
     }
 
-    if !found.founders.is_empty() {
+    if !found.initial_members.is_empty() {
         return Err(Status::failed_precondition(format!(
             "replica {id} at {address} waits to create its own cluster with replicas {:?}. If it has just started, repeat the command. Otherwise start it with --join instead of --peers",
-            found.founders
+            found.initial_members
         )));
     }
 
     // The others will use the address that the replica advertises, not the one in the request. So
     // the same replica must answer there.
     if found.address != address {
-        let at_advertised = ask(found.address.clone()).await;
-        if !at_advertised.is_ok_and(|answer| answer.disk_id == found.disk_id) {
+        let at_advertised = identify(found.address.clone()).await;
+        if !at_advertised.is_ok_and(|response| response.disk_id == found.disk_id) {
             return Err(Status::failed_precondition(format!(
                 "replica {id} at {address} advertises {}, where others cannot reach it; start it with --advertise and an address that all replicas and callers can reach",
                 found.address
@@ -325,11 +324,11 @@ async fn promote(
     request: PromoteReplicaRequest,
     identity: Identity,
 ) -> Result<PromoteReplicaResponse, Status> {
-    check_not_overtaken(&cluster, request.replacing, request.started_at_revision).await?;
+    check_not_superseded(&cluster, request.replacing, request.started_at_revision).await?;
 
     // A leader cannot remove its own vote, so the next leader does it.
     if request.replacing == cluster.id && request.replacing != 0 {
-        return Err(give_up_leadership(&cluster).await);
+        return Err(step_down(&cluster).await);
     }
 
     let promotion = Change::Promote {
@@ -356,13 +355,13 @@ async fn remove(
     request: RemoveReplicaRequest,
     identity: Identity,
 ) -> Result<RemoveReplicaResponse, Status> {
-    check_not_overtaken(&cluster, request.id, request.started_at_revision).await?;
+    check_not_superseded(&cluster, request.id, request.started_at_revision).await?;
 
     // A leader cannot remove itself, so the next leader does it. The last voter has no successor,
     // and its removal is refused with that reason below.
     let is_last = cluster.raft.status().borrow().members.roles.voters == [request.id];
     if request.id == cluster.id && !is_last {
-        return Err(give_up_leadership(&cluster).await);
+        return Err(step_down(&cluster).await);
     }
 
     let removal = Change::Remove {
@@ -385,7 +384,7 @@ async fn remove(
 }
 
 /// Rejects a delayed request to remove the member `id`, which may have been readmitted since.
-async fn check_not_overtaken(
+async fn check_not_superseded(
     cluster: &Cluster,
     id: u64,
     started: Option<u64>,
@@ -402,13 +401,13 @@ async fn check_not_overtaken(
         .any(|change| change.revision.0 > started);
     if has_changed && members.membership.get(id).is_some() {
         let what = format!("remove replica {id}");
-        return Err(ProposeError::Rejected(Rejection::Overtaken { what }).into());
+        return Err(ProposeError::Rejected(Rejection::Overtaken { description: what }).into());
     }
     Ok(())
 }
 
 /// Transfers leadership. The returned status makes the client retry with the next leader.
-async fn give_up_leadership(cluster: &Cluster) -> Status {
+async fn step_down(cluster: &Cluster) -> Status {
     match cluster.raft.transfer_leadership(None).await {
         Ok(leader) => {
             Status::unavailable(format!("replica {leader} leads now; repeat the command"))

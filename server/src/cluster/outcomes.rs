@@ -20,7 +20,7 @@ pub(super) async fn compare(cluster: Arc<Cluster>) {
         let mut diverged = cluster.diverged_peers.lock();
         diverged.retain(|id| peers.contains_key(id));
         for (id, peer) in peers {
-            match agrees(&registry, &peer.last) {
+            match outcomes_match(&registry, &peer.last) {
                 Some(true) => {
                     diverged.remove(&id);
                 }
@@ -38,7 +38,7 @@ pub(super) async fn compare(cluster: Arc<Cluster>) {
 
 /// Returns `None` if the hashes are inconclusive. A matching checkpoint is too, because the
 /// replicas may have diverged after it.
-fn agrees(registry: &Registry, peer: &HeartbeatResponse) -> Option<bool> {
+fn outcomes_match(registry: &Registry, peer: &HeartbeatResponse) -> Option<bool> {
     let [latest, checkpoint] = registry
         .outcome_hashes()
         .map(|(index, hash)| Some(*peer.outcome_hashes.get(&index)? == hash));
@@ -65,7 +65,7 @@ mod tests {
             Registry::restore(registry.snapshot()).unwrap()
         };
 
-        for (own_index, id, peer_index, expected) in [
+        for (local_index, id, peer_index, expected) in [
             (5, "a", 5, Some(true)),
             (5, "b", 5, Some(false)),
             (5, "b", 6, None),
@@ -77,7 +77,7 @@ mod tests {
                 outcome_hashes: replica(id, peer_index).outcome_hashes().into(),
                 ..HeartbeatResponse::default()
             };
-            assert_eq!(agrees(&replica("a", own_index), &peer), expected);
+            assert_eq!(outcomes_match(&replica("a", local_index), &peer), expected);
         }
     }
 }

@@ -14,8 +14,8 @@ use crate::errors::from_rejection;
 impl Cluster {
     /// How long the registry still counts as new. `None` if it does not, or was restored.
     pub(crate) fn warmup_remaining(&self) -> Option<Duration> {
-        let left = self.new_until?.saturating_duration_since(Instant::now());
-        (!left.is_zero()).then_some(left)
+        let remaining = self.warmup_until?.saturating_duration_since(Instant::now());
+        (!remaining.is_zero()).then_some(remaining)
     }
 
     /// The cluster whose snapshot this one was restored from. 0: none.
@@ -25,7 +25,7 @@ impl Cluster {
         members.membership.restored_from()
     }
 
-    /// Checks that the request of an instance is meant for this registry. `wanted` is its cluster
+    /// Checks that the request of an instance is meant for this registry. `expected_id` is its cluster
     /// id; 0 matches any.
     ///
     /// # Errors
@@ -33,31 +33,31 @@ impl Cluster {
     pub(crate) fn require_registry(
         &self,
         client: &ClientConnection,
-        wanted: u64,
+        expected_id: u64,
     ) -> Result<(), Status> {
         let cluster_id = self.raft.cluster_id();
-        if wanted == 0 || wanted == cluster_id {
+        if expected_id == 0 || expected_id == cluster_id {
             return Ok(());
         }
 
         // The request is recorded as a sign that this registry was created by mistake beside
         // another one. Two cases are no such sign: instances of a lost registry send its id until
         // they have moved to this one, and a cluster with several members was created on purpose.
-        let is_lost = self.warmup_remaining().is_some() || wanted == self.restored_from();
+        let is_lost = self.warmup_remaining().is_some() || expected_id == self.restored_from();
         if !is_lost && self.peers.ids().is_empty() {
             self.other_clusters
-                .instance_sent(wanted, client.name_and_address());
+                .record_request(expected_id, client.name_and_address());
         }
 
         Err(Status::unavailable(format!(
-            "replica {} belongs to cluster {cluster_id:016x}, and the request is for cluster {wanted:016x}: use another endpoint",
+            "replica {} belongs to cluster {cluster_id:016x}, and the request is for cluster {expected_id:016x}: use another endpoint",
             self.id
         )))
     }
 
     /// The reason to refuse a new group because the registry has reached its quota. `None` if the
     /// group exists already or there is room.
-    pub(crate) fn size_refusal(&self, service: &ServiceName, group: &GroupName) -> Option<String> {
+    pub(crate) fn quota_error(&self, service: &ServiceName, group: &GroupName) -> Option<String> {
         let status = self.raft.status();
         let snapshot = {
             let status = status.borrow();
@@ -67,7 +67,7 @@ impl Cluster {
             }
         };
         self.quota
-            .refusal(snapshot, || self.raft.registry(), service, group)
+            .error_for(snapshot, || self.raft.registry(), service, group)
     }
 
     /// Whether data read from now on may be stale. Call it before the read.
@@ -75,9 +75,9 @@ impl Cluster {
         self.raft.may_be_stale() || !self.raft.can_serve()
     }
 
-    /// See [`crate::raft::health::Health::is_cut_off`].
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.raft.health().borrow().is_cut_off()
+    /// See [`crate::raft::health::Health::is_isolated`].
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.raft.health().borrow().is_isolated()
     }
 
     /// The readiness check of `/readyz` and of gRPC health. A restored replica is ready before it
@@ -106,22 +106,22 @@ impl Cluster {
 
     /// After a restore: the time left for instances that are not in the snapshot to register.
     /// `None` afterwards.
-    pub(crate) fn registers_within(&self) -> Option<Duration> {
-        let left = self.settles_at?.saturating_duration_since(Instant::now());
-        (!left.is_zero()).then_some(left)
+    pub(crate) fn settle_remaining(&self) -> Option<Duration> {
+        let remaining = self.settles_at?.saturating_duration_since(Instant::now());
+        (!remaining.is_zero()).then_some(remaining)
     }
 
     /// # Errors
     /// UNAVAILABLE after a restore, until instances that are not in the snapshot had time to
     /// register. Meanwhile callers keep their last views.
     pub(crate) fn require_settled(&self) -> Result<(), Status> {
-        let Some(left) = self.registers_within() else {
+        let Some(remaining) = self.settle_remaining() else {
             return Ok(());
         };
         Err(Status::unavailable(format!(
             "replica {} was restored from a snapshot. It answers callers in {} s, when instances have registered again",
             self.id,
-            left.as_secs() + 1
+            remaining.as_secs() + 1
         )))
     }
 

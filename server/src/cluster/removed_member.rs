@@ -18,23 +18,23 @@ use crate::raft::transport::{Peers, identify_at};
 
 /// Intervals between two rounds of requests: without a leader, and after the replica learned of its
 /// removal. The other members learn of it with the next heartbeat.
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
-const REMOVED_ASK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const REMOVED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Asks the other members while there is no leader, or when the log says that this replica was
 /// removed. Stops the replica when enough members know of the removal.
 ///
 /// A removed replica gets no more Raft messages, so it must ask.
-pub(crate) async fn find_out(cluster: Arc<Cluster>) {
+pub(crate) async fn watch_for_removal(cluster: Arc<Cluster>) {
     let handle = &cluster.raft;
     let mut status = handle.status();
     let started = Instant::now();
     let mut removal = RemovalConfirmations::default();
 
-    while has_reason_to_ask(&mut status, handle).await {
-        for answer in ask_all(&cluster.peers, &removal).await {
-            if answer.removed && answer.cluster_id == handle.cluster_id() {
-                removal.add(notice(answer), started.elapsed());
+    while wait_for_possible_removal(&mut status, handle).await {
+        for response in identify_all(&cluster.peers, &removal).await {
+            if response.removed && response.cluster_id == handle.cluster_id() {
+                removal.add(notice(response), started.elapsed());
             }
         }
         if removal.may_stop(started.elapsed()) {
@@ -42,25 +42,28 @@ pub(crate) async fn find_out(cluster: Arc<Cluster>) {
         }
 
         let interval = if status.borrow().removed {
-            REMOVED_ASK_INTERVAL
+            REMOVED_POLL_INTERVAL
         } else {
-            ASK_INTERVAL
+            POLL_INTERVAL
         };
         sleep(interval).await;
     }
 }
 
 /// Waits until there is a reason to ask. False when the replica stops.
-async fn has_reason_to_ask(status: &mut watch::Receiver<ConsensusStatus>, handle: &Handle) -> bool {
+async fn wait_for_possible_removal(
+    status: &mut watch::Receiver<ConsensusStatus>,
+    handle: &Handle,
+) -> bool {
     let removed = async { status.wait_for(|status| status.removed).await.is_ok() };
     tokio::select! {
         is_removed = removed => is_removed,
-        () = handle.wait_for_health(Health::is_cut_off) => true,
+        () = handle.wait_for_health(Health::is_isolated) => true,
     }
 }
 
 /// Asks all known members, and the voters named by the newest answer.
-async fn ask_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyResponse> {
+async fn identify_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyResponse> {
     let local = peers.local();
     let ids = peers.ids();
     let others = removal
@@ -78,11 +81,11 @@ async fn ask_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyR
     known.into_iter().chain(others).flatten().collect()
 }
 
-fn notice(answer: IdentifyResponse) -> RemovalNotice {
+fn notice(response: IdentifyResponse) -> RemovalNotice {
     RemovalNotice {
-        from: answer.replica_id,
-        applied: answer.applied_index,
-        voters: answer
+        from: response.replica_id,
+        applied: response.applied_index,
+        voters: response
             .voters
             .into_iter()
             .map(|voter| (voter.replica_id, voter.address))

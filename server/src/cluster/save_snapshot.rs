@@ -29,7 +29,7 @@ pub(super) const SAVES_MAX: usize = 2;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client that reads nothing for this time loses its snapshot, so that others can save one.
-const STALLED_AFTER: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The size of the chunk in one message. Both sides limit the time for each message. Small messages
 /// meet these limits on a slow link.
@@ -91,7 +91,7 @@ async fn confirm(cluster: &Cluster, allow_stale: bool) -> Result<SnapshotFileSou
 }
 
 /// The chunks, then their length and checksum. Holds the permit until the client has received all
-/// of them, or does not read for [`STALLED_AFTER`]. Then the stream ends without its last part.
+/// of them, or does not read for [`SEND_TIMEOUT`]. Then the stream ends without its last part.
 fn stream_parts(
     parts: Vec<Bytes>,
     permit: OwnedSemaphorePermit,
@@ -116,7 +116,7 @@ fn stream_parts(
         let _permit = permit;
         for part in chunks.chain([Part::End(end)]) {
             let response = SaveSnapshotResponse { part: Some(part) };
-            let sent = timeout(STALLED_AFTER, sender.send(Ok(response))).await;
+            let sent = timeout(SEND_TIMEOUT, sender.send(Ok(response))).await;
             if !matches!(sent, Ok(Ok(()))) {
                 return;
             }

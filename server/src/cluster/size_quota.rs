@@ -20,7 +20,7 @@ pub(crate) struct SnapshotSize {
 pub(crate) const QUOTA_BYTES: u64 = 1 << 30;
 
 /// Maximum number of services that a message names.
-const NAMED_MAX: usize = 3;
+const LISTED_SERVICES_MAX: usize = 3;
 
 /// Estimates the size since the latest snapshot, so that deleted services count at once.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ struct Baseline {
 impl Quota {
     /// Refuses a registration if the registry is too large for a new service or group. Returns the
     /// reason.
-    pub(crate) fn refusal(
+    pub(crate) fn error_for(
         &self,
         snapshot: SnapshotSize,
         registry: impl FnOnce() -> Registry,
@@ -60,7 +60,7 @@ impl Quota {
         Some(format!(
             "the registry has reached its quota of {} MiB and refuses new services and groups: {}",
             QUOTA_BYTES >> 20,
-            to_delete(&registry)
+            cleanup_hint(&registry)
         ))
     }
 
@@ -86,12 +86,12 @@ impl Quota {
 }
 
 /// Names services without instances, or else the largest ones.
-fn to_delete(registry: &Registry) -> String {
+fn cleanup_hint(registry: &Registry) -> String {
     let name = |service: &Service| service.name().to_string();
     let unused: Vec<String> = registry
         .services()
         .filter(|service| service.instances().len() == 0)
-        .take(NAMED_MAX)
+        .take(LISTED_SERVICES_MAX)
         .map(name)
         .collect();
     if !unused.is_empty() {
@@ -103,7 +103,11 @@ fn to_delete(registry: &Registry) -> String {
 
     let mut services: Vec<&Service> = registry.services().collect();
     services.sort_by_key(|service| std::cmp::Reverse(service.instances().len()));
-    let largest: Vec<String> = services.into_iter().take(NAMED_MAX).map(name).collect();
+    let largest: Vec<String> = services
+        .into_iter()
+        .take(LISTED_SERVICES_MAX)
+        .map(name)
+        .collect();
     format!(
         "tear down groups that are not used any more; the largest services are {}",
         largest.join(", ")
@@ -120,7 +124,7 @@ mod tests {
 
     #[test]
     fn full_registry_refuses_new_services_until_others_are_deleted() {
-        let registry_of = |services: &[&str]| {
+        let registry_with = |services: &[&str]| {
             let mut registry = Registry::new();
             for (service, index) in services.iter().zip(2..) {
                 let at = Position { index, term: 1 };
@@ -130,23 +134,23 @@ mod tests {
             registry
         };
         let quota = Quota::default();
-        let refusal = |bytes, registry: &Registry, service| {
+        let error_for = |bytes, registry: &Registry, service| {
             let snapshot = SnapshotSize { index: 9, bytes };
-            let Command::Register(asked) = register(service, "i1") else {
+            let Command::Register(request) = register(service, "i1") else {
                 panic!("another command");
             };
-            let group = &asked.instance.group;
-            quota.refusal(snapshot, || registry.clone(), &asked.service, group)
+            let group = &request.instance.group;
+            quota.error_for(snapshot, || registry.clone(), &request.service, group)
         };
-        let full = registry_of(&["catalog", "mail"]);
-        assert_eq!(refusal(QUOTA_BYTES - 1, &full, "cart"), None);
-        assert_eq!(refusal(QUOTA_BYTES + 9, &full, "catalog"), None);
-        let refused = refusal(QUOTA_BYTES + 9, &full, "cart").expect("is refused");
+        let full = registry_with(&["catalog", "mail"]);
+        assert_eq!(error_for(QUOTA_BYTES - 1, &full, "cart"), None);
+        assert_eq!(error_for(QUOTA_BYTES + 9, &full, "catalog"), None);
+        let error = error_for(QUOTA_BYTES + 9, &full, "cart").expect("is refused");
         assert!(
-            refused.ends_with("the largest services are catalog, mail"),
-            "{refused}"
+            error.ends_with("the largest services are catalog, mail"),
+            "{error}"
         );
-        let smaller = registry_of(&["catalog"]);
-        assert_eq!(refusal(QUOTA_BYTES + 9, &smaller, "cart"), None);
+        let smaller = registry_with(&["catalog"]);
+        assert_eq!(error_for(QUOTA_BYTES + 9, &smaller, "cart"), None);
     }
 }

@@ -10,11 +10,11 @@ use trimtab_registry::command::Command;
 use super::Cluster;
 
 #[derive(Debug, thiserror::Error)]
-enum NotReady {
+enum UpgradeError {
     #[error("replica {0} is unreachable; start or remove it first")]
     Unreachable(u64),
     #[error("replica {0} is still running an older release; upgrade it first")]
-    Older(u64),
+    Outdated(u64),
     #[error("replicas have different state; `trimtab cluster status` shows the alarm")]
     Diverged,
 }
@@ -40,20 +40,20 @@ impl Cluster {
         })
     }
 
-    fn check_upgraded(&self) -> Result<(), NotReady> {
+    fn check_upgraded(&self) -> Result<(), UpgradeError> {
         let table = self.peers.table().borrow().clone();
         for id in self.peers.ids() {
-            let peer = table.get(&id).filter(|peer| peer.is_answering());
+            let peer = table.get(&id).filter(|peer| peer.is_responsive());
             match peer.map(|peer| peer.last.cluster_version) {
-                None => return Err(NotReady::Unreachable(id)),
+                None => return Err(UpgradeError::Unreachable(id)),
                 Some(SUPPORTED) => {}
-                Some(..SUPPORTED) => return Err(NotReady::Older(id)),
-                Some(_) => return Err(NotReady::Older(self.id)),
+                Some(..SUPPORTED) => return Err(UpgradeError::Outdated(id)),
+                Some(_) => return Err(UpgradeError::Outdated(self.id)),
             }
         }
 
         if !self.diverged_peers.lock().is_empty() {
-            return Err(NotReady::Diverged);
+            return Err(UpgradeError::Diverged);
         }
         Ok(())
     }

@@ -68,7 +68,7 @@ pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigE
 }
 
 /// The advertised address: the flag, or this replica's entry in `--peers`. Both must agree.
-pub(super) fn advertised(
+pub(super) fn advertise_address(
     id: u64,
     flag: Option<String>,
     peers: &BTreeMap<u64, String>,
@@ -97,7 +97,7 @@ pub(super) fn advertised(
 }
 
 /// The addresses of `--join`. Not allowed together with `--peers`.
-pub(super) fn joined(
+pub(super) fn parse_join(
     join: Option<Vec<String>>,
     peers: &BTreeMap<u64, String>,
 ) -> Result<Vec<String>, ConfigError> {

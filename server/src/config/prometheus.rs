@@ -46,7 +46,7 @@ impl PrometheusSettings {
             (None, None) => Ok(Self::default()),
             (Some(url), None) => Err(invalid(
                 "--prometheus",
-                without_secrets(url),
+                redact_url(url),
                 "it needs --queries",
             )),
             (None, Some(file)) => Err(invalid(
@@ -68,12 +68,12 @@ fn query_url(base: &str) -> Result<Uri, ConfigError> {
         matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#'])
     });
     let rule = "write a URL such as http://prometheus:9090, without a user name";
-    url.ok_or_else(|| invalid("--prometheus", without_secrets(base), rule))
+    url.ok_or_else(|| invalid("--prometheus", redact_url(base), rule))
 }
 
 /// The part of a URL that is safe to show in an error. A URL may have a password before its host,
 /// and a token in its query.
-fn without_secrets(url: &str) -> &str {
+fn redact_url(url: &str) -> &str {
     let url = url.rsplit('@').next().unwrap_or(url);
     url.split('?').next().unwrap_or(url)
 }

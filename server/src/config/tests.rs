@@ -10,7 +10,7 @@ fn peers(list: &str) -> Option<Vec<String>> {
     Some(list.split(',').map(str::to_owned).collect())
 }
 
-fn refusal(args: ServeArgs) -> String {
+fn error_message(args: ServeArgs) -> String {
     args.resolve().expect_err("must be refused").to_string()
 }
 
@@ -53,7 +53,7 @@ fn public_listen_address_needs_a_flag() {
         advertise: Some("registry-1:7070".to_owned()),
         ..args()
     };
-    assert!(refusal(exposed.clone()).contains("--insecure"));
+    assert!(error_message(exposed.clone()).contains("--insecure"));
     let config = ServeArgs {
         insecure: true,
         ..exposed
@@ -70,34 +70,34 @@ fn contradictions_are_refused_with_the_value() {
         peers: peers("1=127.0.0.1:1,2=127.0.0.1:2"),
         ..args()
     };
-    assert!(refusal(absent).contains("replica 4 is missing"));
+    assert!(error_message(absent).contains("replica 4 is missing"));
     let twice = ServeArgs {
         peers: peers("1=127.0.0.1:1,1=127.0.0.1:2"),
         ..args()
     };
-    assert!(refusal(twice).contains("each replica once"));
+    assert!(error_message(twice).contains("each replica once"));
     let shared = ServeArgs {
         peers: peers("1=127.0.0.1:1,2=127.0.0.1:1"),
         ..args()
     };
-    assert!(refusal(shared).contains("replica 1 has this address"));
+    assert!(error_message(shared).contains("replica 1 has this address"));
     let no_port = ServeArgs {
         peers: peers("1=localhost"),
         ..args()
     };
-    assert!(refusal(no_port).contains("HOST:PORT"));
+    assert!(error_message(no_port).contains("HOST:PORT"));
     let disagreeing = ServeArgs {
         advertise: Some("127.0.0.1:9".to_owned()),
         peers: peers("1=127.0.0.1:1"),
         ..args()
     };
-    assert!(refusal(disagreeing).contains("must be the same"));
-    let nowhere = ServeArgs {
+    assert!(error_message(disagreeing).contains("must be the same"));
+    let unspecified = ServeArgs {
         listen: "0.0.0.0:7070".parse().ok(),
         insecure: true,
         ..args()
     };
-    assert!(refusal(nowhere).contains("--advertise"));
+    assert!(error_message(unspecified).contains("--advertise"));
 }
 
 #[test]
@@ -136,11 +136,11 @@ fn flags_win_over_the_file_and_unknown_keys_are_refused() {
     );
 
     std::fs::write(&path, "lisen = \"127.0.0.1:1\"\n").expect("written");
-    let misspelt = ServeArgs {
+    let misspelled = ServeArgs {
         config: Some(path),
         ..args()
     };
-    assert!(refusal(misspelt).contains("unknown field `lisen`"));
+    assert!(error_message(misspelled).contains("unknown field `lisen`"));
 }
 
 #[test]
@@ -167,31 +167,34 @@ fn public_or_duplicate_listen_address_is_refused() {
 
 #[test]
 fn memory_limit_in_bytes_is_refused() {
-    let refused = refusal(ServeArgs {
+    let error = error_message(ServeArgs {
         memory_limit: Some(1 << 30),
         ..args()
     });
-    assert!(refused.contains("the unit is MiB"), "{refused}");
+    assert!(error.contains("the unit is MiB"), "{error}");
 }
 
 #[test]
 fn invalid_mass_expiry_setting_is_refused_with_its_value() {
-    let refusal = |hold: &str, share, min| {
-        refusal(ServeArgs {
+    let error_message = |hold: &str, percent, min| {
+        error_message(ServeArgs {
             mass_expiry_hold: Some(hold.to_owned()),
-            mass_expiry_percent: Some(share),
+            mass_expiry_percent: Some(percent),
             mass_expiry_min: Some(min),
             ..args()
         })
     };
-    for (refused, words) in [
-        (refusal("soon", 50, 3), "--mass-expiry-hold is \"soon\""),
-        (refusal("61m", 50, 3), "at most 1h"),
-        (refusal("1s", 100, 3), "--mass-expiry-hold 0s"),
-        (refusal("1s", 0, 3), "1 to 99"),
-        (refusal("1s", 50, 0), "at least 1"),
+    for (error, expected) in [
+        (
+            error_message("soon", 50, 3),
+            "--mass-expiry-hold is \"soon\"",
+        ),
+        (error_message("61m", 50, 3), "at most 1h"),
+        (error_message("1s", 100, 3), "--mass-expiry-hold 0s"),
+        (error_message("1s", 0, 3), "1 to 99"),
+        (error_message("1s", 50, 0), "at least 1"),
     ] {
-        assert!(refused.contains(words), "{refused}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -203,8 +206,8 @@ fn election_timeout_is_between_its_default_and_ten_seconds() {
     };
     let config = with("2s").resolve().expect("valid");
     assert_eq!(config.election_timeout, Duration::from_secs(2));
-    assert!(refusal(with("499ms")).contains("at least 500ms"));
-    assert!(refusal(with("11s")).contains("at most 10s"));
+    assert!(error_message(with("499ms")).contains("at least 500ms"));
+    assert!(error_message(with("11s")).contains("at most 10s"));
 }
 
 #[test]

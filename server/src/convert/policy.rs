@@ -134,7 +134,7 @@ mod tests {
         Some(Duration { seconds, nanos: 0 })
     }
 
-    fn everything() -> v1::RoutePolicy {
+    fn full_policy() -> v1::RoutePolicy {
         v1::RoutePolicy {
             fallback: v1::FallbackPolicy::None.into(),
             balancing: v1::Balancing::ConsistentHash.into(),
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn policy_round_trip() {
-        assert_eq!(policy(&parse(everything()).unwrap()), everything());
+        assert_eq!(policy(&parse(full_policy()).unwrap()), full_policy());
     }
 
     #[test]
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn value_out_of_range_is_refused_with_field_value_and_rule() {
-        type Spoil = fn(&mut v1::RoutePolicy);
-        let cases: [(Spoil, &str); 9] = [
+        type Mutation = fn(&mut v1::RoutePolicy);
+        let cases: [(Mutation, &str); 9] = [
             (
                 |policy| policy.balancing = 7,
                 "policy.balancing must be LEAST_LOADED, ROUND_ROBIN or CONSISTENT_HASH, but is \"7\"",
@@ -208,17 +208,17 @@ mod tests {
                 "policy.outliers.base_ejection must not be negative",
             ),
         ];
-        for (spoil, said) in cases {
-            let mut policy = everything();
-            spoil(&mut policy);
-            let refused = parse(policy).unwrap_err().to_string();
-            assert!(refused.starts_with(said), "{refused}");
+        for (mutate, expected) in cases {
+            let mut policy = full_policy();
+            mutate(&mut policy);
+            let error = parse(policy).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
         }
     }
 
     #[test]
     fn duration_below_a_millisecond_is_rounded_up() {
-        let mut policy = everything();
+        let mut policy = full_policy();
         policy.slow_start = Some(Duration {
             seconds: 0,
             nanos: 1,

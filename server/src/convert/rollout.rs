@@ -69,7 +69,7 @@ pub(crate) fn update_rollout(
         expected_id,
         group,
         checked_step: request.checked_step,
-        check_output: request.check_output.as_deref().map(printable_end),
+        check_output: request.check_output.as_deref().map(printable_tail),
         change: change_options(request.options, identity, at_ms)?,
     })
 }
@@ -177,7 +177,7 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
 
 /// Returns the last [`CHECK_OUTPUT_BYTES_MAX`] bytes of a text, with only printable characters and
 /// line breaks.
-fn printable_end(text: &str) -> String {
+fn printable_tail(text: &str) -> String {
     // The cut must not split a character, so it moves to the next boundary between characters.
     let mut starts = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX)..=text.len();
     let end = starts

@@ -76,14 +76,14 @@ pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownR
         rules: rule::parse(route.rules)?,
         cluster: known.cluster_id,
         revision: Revision(known.revision),
-        told_at_ms: at_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX)),
+        received_at_ms: at_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX)),
         weights: weights(&route.weights)?,
         policy: policy::parse(route.policy.unwrap_or_default())?,
         first_registration_at_ms: known.first_registration.as_ref().map(epoch_millis),
     })
 }
 
-pub(crate) fn kind_of_group(state: GroupState) -> v1::GroupState {
+pub(crate) fn group_state(state: GroupState) -> v1::GroupState {
     match state {
         GroupState::Dark => v1::GroupState::Dark,
         GroupState::Active => v1::GroupState::Active,
@@ -305,7 +305,7 @@ pub(crate) fn teardown(
 ) -> Result<Teardown, Invalid> {
     let end_streams_after = request
         .end_streams_after
-        .map(|given| millis("end_streams_after", &given));
+        .map(|wire| millis("end_streams_after", &wire));
 
     let group = match (request.group.as_str(), request.replaced_by.as_str()) {
         (group, "") => GroupName::parse(group)?,
@@ -331,9 +331,9 @@ pub(crate) fn teardown(
     })
 }
 
-fn millis(field: &str, given: &prost_types::Duration) -> Result<u64, Invalid> {
-    let parsed = trimtab_proto::duration::parse(given).ok_or_else(|| {
-        let seconds = format_args!("{} s", given.seconds);
+fn millis(field: &str, wire: &prost_types::Duration) -> Result<u64, Invalid> {
+    let parsed = trimtab_proto::duration::parse(wire).ok_or_else(|| {
+        let seconds = format_args!("{} s", wire.seconds);
         Invalid::new(field, seconds, "must not be negative")
     })?;
     Ok(u64::try_from(parsed.as_millis()).unwrap_or(u64::MAX))
@@ -344,17 +344,19 @@ pub(crate) fn adjust(
     identity: Identity,
     at_ms: u64,
 ) -> Result<AdjustInstance, Invalid> {
-    use v1::adjust_instance_request::Adjustment as Asked;
+    use v1::adjust_instance_request::Adjustment as WireAdjustment;
 
     let adjustment = match request.adjustment {
-        Some(Asked::Drain(true)) => {
-            let for_ms = |given| millis("drain_for", &given);
+        Some(WireAdjustment::Drain(true)) => {
+            let for_ms = |wire| millis("drain_for", &wire);
             Adjustment::Drain(request.drain_for.map(for_ms).transpose()?)
         }
-        Some(Asked::Drain(false)) => Adjustment::Undrain,
+        Some(WireAdjustment::Drain(false)) => Adjustment::Undrain,
         // The capacity 0 ends the override, so that the registered capacity applies again.
-        Some(Asked::Capacity(0)) => Adjustment::Capacity(None),
-        Some(Asked::Capacity(capacity)) => Adjustment::Capacity(Some(Capacity::new(capacity)?)),
+        Some(WireAdjustment::Capacity(0)) => Adjustment::Capacity(None),
+        Some(WireAdjustment::Capacity(capacity)) => {
+            Adjustment::Capacity(Some(Capacity::new(capacity)?))
+        }
         None => {
             return Err(Invalid::new(
                 "adjustment",

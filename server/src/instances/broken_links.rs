@@ -21,7 +21,7 @@ use crate::instances::Instances;
 use crate::tasks::ticks;
 use crate::wall_clock;
 
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const RETENTION: Duration = Duration::from_secs(600);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -37,12 +37,12 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
             .into_iter()
             .filter(|source| source.is_link());
         for (link, status) in instances.sources.statuses(Instant::now(), links) {
-            if !link.is_link() || status.stale_for() < Some(KEPT_FOR) {
+            if !link.is_link() || status.stale_for() < Some(RETENTION) {
                 continue;
             }
 
             let removals: Vec<SyncInstances> = registry
-                .services_of(&link)
+                .services_for_source(&link)
                 .filter_map(|service| removal(service, &link, term))
                 .collect();
             for removal in removals {
@@ -62,7 +62,7 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
 fn removal(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstances> {
     let remove: Vec<_> = service
         .instances()
-        .filter(|instance| instance.is_of_source(link))
+        .filter(|instance| instance.is_from_source(link))
         .map(|instance| instance.id().clone())
         .collect();
     if remove.is_empty() {

@@ -29,7 +29,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 
     let started = Instant::now();
     let mut ticks = ticks(CHECK_INTERVAL);
-    let mut ends = DrainEnds::at_start(&cluster.raft.registry(), wall_clock::now_ms());
+    let mut deadlines = DrainDeadlines::at_start(&cluster.raft.registry(), wall_clock::now_ms());
     loop {
         ticks.tick().await;
 
@@ -39,13 +39,13 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             // Each command has the revision of this check. So it cannot end a drain that is renewed
             // afterwards.
             let undrain = |(service, instance)| registry.undrain(service, instance, now_ms);
-            let due = ends.update(registry, now).into_iter().map(undrain);
-            (ends, due.collect::<Vec<_>>())
+            let due = deadlines.update(registry, now).into_iter().map(undrain);
+            (deadlines, due.collect::<Vec<_>>())
         });
         let Ok((updated, due)) = checked.await else {
             return;
         };
-        ends = updated;
+        deadlines = updated;
 
         if !cluster.raft.status().borrow().is_leader() {
             continue;
@@ -64,7 +64,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 
 /// When drains end, as time since the first check.
 #[derive(Debug, Default)]
-struct DrainEnds(HashMap<DrainKey, Duration>);
+struct DrainDeadlines(HashMap<DrainKey, Duration>);
 
 /// Identifies a drain that has an end. A renewed drain has other times, so it counts as a new one.
 #[derive(Debug, Eq, Hash, PartialEq)]
@@ -75,15 +75,15 @@ struct DrainKey {
     until_ms: u64,
 }
 
-impl DrainEnds {
+impl DrainDeadlines {
     /// Computes the ends of the drains that are older than this process.
     fn at_start(registry: &Registry, now_ms: u64) -> Self {
-        let mut ends = HashMap::new();
+        let mut deadlines = HashMap::new();
         for drain in drains(registry) {
-            let left_ms = drain.until_ms.saturating_sub(now_ms.max(drain.at_ms));
-            ends.insert(drain, Duration::from_millis(left_ms));
+            let remaining_ms = drain.until_ms.saturating_sub(now_ms.max(drain.at_ms));
+            deadlines.insert(drain, Duration::from_millis(remaining_ms));
         }
-        Self(ends)
+        Self(deadlines)
     }
 
     /// Adds new drains, and removes those that have ended. Returns the instances whose drain is
@@ -158,15 +158,15 @@ mod tests {
     #[test]
     fn drain_lasts_for_its_time_whatever_the_clocks_show() {
         let mut registry = with_two_instances();
-        let mut ends = DrainEnds::at_start(&registry, 9 * HOUR_MS);
+        let mut deadlines = DrainDeadlines::at_start(&registry, 9 * HOUR_MS);
         for at_ms in [4, 14].map(|hours| hours * HOUR_MS) {
-            let begun = Duration::from_millis(at_ms);
+            let started = Duration::from_millis(at_ms);
             drain(&mut registry, at_ms);
-            assert_eq!(ends.update(&registry, begun), []);
+            assert_eq!(deadlines.update(&registry, started), []);
             let length = Duration::from_millis(HOUR_MS);
-            let late = begun + length - Duration::from_millis(1);
-            assert_eq!(ends.update(&registry, late), []);
-            assert_eq!(ends.update(&registry, begun + length).len(), 1);
+            let late = started + length - Duration::from_millis(1);
+            assert_eq!(deadlines.update(&registry, late), []);
+            assert_eq!(deadlines.update(&registry, started + length).len(), 1);
         }
     }
 
@@ -179,9 +179,9 @@ mod tests {
             (9 * HOUR_MS, 0),
             (0, HOUR_MS),
         ] {
-            let ends = DrainEnds::at_start(&registry, now_ms);
+            let deadlines = DrainDeadlines::at_start(&registry, now_ms);
             let rest = Duration::from_millis(rest_ms);
-            assert!(ends.0.values().eq([&rest]), "{now_ms}: {ends:?}");
+            assert!(deadlines.0.values().eq([&rest]), "{now_ms}: {deadlines:?}");
         }
     }
 }

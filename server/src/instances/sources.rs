@@ -16,14 +16,14 @@ use crate::raft::status::ConsensusStatus;
 
 /// Another stream may replace the active one if that has sent no healthy heartbeat for this time. A
 /// heartbeat is healthy if it reports no problem.
-const REPLACED_AFTER: Duration = Duration::from_secs(10);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The streams of all sources. Empty on a replica that does not lead.
 #[derive(Debug, Default)]
-pub struct SourceStreams(Mutex<Option<Leading>>);
+pub struct SourceStreams(Mutex<Option<LeaderState>>);
 
 #[derive(Debug)]
-struct Leading {
+struct LeaderState {
     term: u64,
     since: Instant,
     next_id: u64,
@@ -38,13 +38,13 @@ struct Source {
     healthy_at: Option<Instant>,
     /// Held while a set is compared and written. So a new active stream sees all writes of the
     /// stream that it replaces.
-    writing: Arc<tokio::sync::Mutex<()>>,
+    write_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug)]
 struct Stream {
     process: String,
-    heard_at: Instant,
+    last_seen: Instant,
     healthy_at: Option<Instant>,
     problem: String,
     /// The watched namespaces. The value is `None` if the stream can read the namespace.
@@ -68,7 +68,7 @@ pub(crate) struct StreamKey {
 
 /// Why a stream has ended.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Ended {
+pub(crate) enum CloseReason {
     NotLeader,
     /// Another stream has become active in its place.
     Replaced,
@@ -77,14 +77,14 @@ pub(crate) enum Ended {
 impl SourceStreams {
     /// Ends all streams of an earlier term.
     pub(crate) fn role_changed(&self, now: Instant, status: &ConsensusStatus) {
-        let term = (status.is_leader() && status.leads_up_to_date).then_some(status.term);
-        self.lead(now, term);
+        let term = (status.is_leader() && status.is_caught_up_leader).then_some(status.term);
+        self.set_leader_term(now, term);
     }
 
-    fn lead(&self, now: Instant, term: Option<u64>) {
-        let mut leading = self.0.lock();
-        if leading.as_ref().map(|leading| leading.term) != term {
-            *leading = term.map(|term| Leading {
+    fn set_leader_term(&self, now: Instant, term: Option<u64>) {
+        let mut leader_state = self.0.lock();
+        if leader_state.as_ref().map(|leader_state| leader_state.term) != term {
+            *leader_state = term.map(|term| LeaderState {
                 term,
                 since: now,
                 next_id: 0,
@@ -99,24 +99,28 @@ impl SourceStreams {
         now: Instant,
         source: SourceName,
         process: String,
-    ) -> Result<StreamKey, Ended> {
-        let mut leading = self.0.lock();
-        let leading = leading.as_mut().ok_or(Ended::NotLeader)?;
-        leading.next_id += 1;
-        let id = leading.next_id;
+    ) -> Result<StreamKey, CloseReason> {
+        let mut leader_state = self.0.lock();
+        let leader_state = leader_state.as_mut().ok_or(CloseReason::NotLeader)?;
+        leader_state.next_id += 1;
+        let id = leader_state.next_id;
 
         let stream = Stream {
             process,
-            heard_at: now,
+            last_seen: now,
             healthy_at: None,
             problem: String::new(),
             namespaces: BTreeMap::new(),
         };
-        let streams = &mut leading.sources.entry(source.clone()).or_default().streams;
+        let streams = &mut leader_state
+            .sources
+            .entry(source.clone())
+            .or_default()
+            .streams;
         streams.insert(id, stream);
         Ok(StreamKey {
             source,
-            term: leading.term,
+            term: leader_state.term,
             id,
         })
     }
@@ -133,11 +137,11 @@ impl SourceStreams {
         now: Instant,
         key: &StreamKey,
         problem: String,
-    ) -> Result<bool, Ended> {
+    ) -> Result<bool, CloseReason> {
         self.with_source(key, |source| {
             let is_healthy = problem.is_empty();
             if let Some(stream) = source.streams.get_mut(&key.id) {
-                stream.heard_at = now;
+                stream.last_seen = now;
                 if is_healthy {
                     stream.healthy_at = Some(now);
                 }
@@ -180,14 +184,14 @@ impl SourceStreams {
 
     /// Whether a stream knows all instances of a namespace. Only then may the stream remove
     /// instances of that namespace.
-    pub(crate) fn knows(&self, key: &StreamKey, namespace: &Namespace) -> bool {
-        let knows = |source: &mut Source| {
+    pub(crate) fn is_synced(&self, key: &StreamKey, namespace: &Namespace) -> bool {
+        let is_synced = |source: &mut Source| {
             source
                 .streams
                 .get(&key.id)
                 .is_some_and(|stream| matches!(stream.namespaces.get(namespace), Some(None)))
         };
-        self.with_source(key, knows).unwrap_or(false)
+        self.with_source(key, is_synced).unwrap_or(false)
     }
 
     /// The namespaces that the active stream cannot read, and the `allowed` namespaces that it does
@@ -199,15 +203,15 @@ impl SourceStreams {
         name: &SourceName,
         allowed: BTreeSet<&Namespace>,
     ) -> Option<Vec<StaleNamespace>> {
-        let leading = self.0.lock();
-        let source = leading.as_ref()?.sources.get(name)?;
+        let leader_state = self.0.lock();
+        let source = leader_state.as_ref()?.sources.get(name)?;
         let active = source.streams.get(&source.active?)?;
         if !active.problem.is_empty() {
             return None;
         }
 
         let watched = &active.namespaces;
-        let named = |name: &Namespace| StaleNamespace {
+        let namespace_entry = |name: &Namespace| StaleNamespace {
             name: name.to_string(),
             ..StaleNamespace::default()
         };
@@ -216,22 +220,25 @@ impl SourceStreams {
             Some(StaleNamespace {
                 problem,
                 stale_for: Some(convert::duration(now.saturating_duration_since(since))),
-                ..named(name)
+                ..namespace_entry(name)
             })
         });
         let unwatched = allowed
             .into_iter()
             .filter(|name| !watched.contains_key(*name));
-        Some(unreadable.chain(unwatched.map(named)).collect())
+        Some(unreadable.chain(unwatched.map(namespace_entry)).collect())
     }
 
     /// The lock for writes, if the stream is active. The stream can be replaced while it waits for
     /// the lock, so call this again when the lock is held.
-    pub(crate) fn write_lock(&self, key: &StreamKey) -> Result<Arc<tokio::sync::Mutex<()>>, Ended> {
+    pub(crate) fn write_lock(
+        &self,
+        key: &StreamKey,
+    ) -> Result<Arc<tokio::sync::Mutex<()>>, CloseReason> {
         let lock = |source: &mut Source| {
-            (source.active == Some(key.id)).then(|| Arc::clone(&source.writing))
+            (source.active == Some(key.id)).then(|| Arc::clone(&source.write_lock))
         };
-        self.with_source(key, lock)?.ok_or(Ended::Replaced)
+        self.with_source(key, lock)?.ok_or(CloseReason::Replaced)
     }
 
     /// The status of the connected sources and of `others`, without their instances. Empty on a
@@ -241,20 +248,20 @@ impl SourceStreams {
         now: Instant,
         others: impl IntoIterator<Item = &'a SourceName>,
     ) -> BTreeMap<SourceName, SourceStatus> {
-        let leading = self.0.lock();
-        let Some(leading) = leading.as_ref() else {
+        let leader_state = self.0.lock();
+        let Some(leader_state) = leader_state.as_ref() else {
             return BTreeMap::new();
         };
 
-        let connected = leading
+        let connected = leader_state
             .sources
             .iter()
             .filter(|(_, source)| !source.streams.is_empty())
             .map(|(name, _)| name.clone());
         let status = |name: SourceName| {
-            let status = match leading.sources.get(&name) {
-                Some(source) => source.status(now, leading.since, &name),
-                None => Source::default().status(now, leading.since, &name),
+            let status = match leader_state.sources.get(&name) {
+                Some(source) => source.status(now, leader_state.since, &name),
+                None => Source::default().status(now, leader_state.since, &name),
             };
             (name, status)
         };
@@ -269,16 +276,16 @@ impl SourceStreams {
         &self,
         key: &StreamKey,
         change: impl FnOnce(&mut Source) -> T,
-    ) -> Result<T, Ended> {
-        let mut leading = self.0.lock();
-        let leading = leading
+    ) -> Result<T, CloseReason> {
+        let mut leader_state = self.0.lock();
+        let leader_state = leader_state
             .as_mut()
-            .filter(|leading| leading.term == key.term)
-            .ok_or(Ended::NotLeader)?;
+            .filter(|leader_state| leader_state.term == key.term)
+            .ok_or(CloseReason::NotLeader)?;
 
-        match leading.sources.get_mut(&key.source) {
+        match leader_state.sources.get_mut(&key.source) {
             Some(source) if source.streams.contains_key(&key.id) => Ok(change(source)),
-            _ => Err(Ended::Replaced),
+            _ => Err(CloseReason::Replaced),
         }
     }
 }
@@ -289,19 +296,19 @@ impl Source {
     fn take_over(&mut self, now: Instant, id: u64) {
         let active = self.active.and_then(|id| self.streams.get(&id));
         let healthy_at = active.and_then(|stream| stream.healthy_at);
-        if healthy_at.is_none_or(|at| now.saturating_duration_since(at) >= REPLACED_AFTER)
+        if healthy_at.is_none_or(|at| now.saturating_duration_since(at) >= TAKEOVER_TIMEOUT)
             && let Some(replaced) = self.active.replace(id)
         {
             self.streams.remove(&replaced);
         }
     }
 
-    fn status(&self, now: Instant, leads_since: Instant, name: &SourceName) -> SourceStatus {
+    fn status(&self, now: Instant, leader_since: Instant, name: &SourceName) -> SourceStatus {
         let age = |at: Instant| now.saturating_duration_since(at);
-        let silent_since = self.healthy_at.unwrap_or(leads_since);
+        let stale_since = self.healthy_at.unwrap_or(leader_since);
         let mut status = SourceStatus {
             name: name.to_string(),
-            stale_for: Some(convert::duration(age(silent_since))),
+            stale_for: Some(convert::duration(age(stale_since))),
             ..SourceStatus::default()
         };
 
@@ -309,7 +316,7 @@ impl Source {
         for (id, stream) in &self.streams {
             // The process of a stream without recent heartbeats may be frozen or gone, so the
             // stream is not shown.
-            if age(stream.heard_at) >= REPLACED_AFTER {
+            if age(stream.last_seen) >= TAKEOVER_TIMEOUT {
                 continue;
             }
             if self.active == Some(*id) {
@@ -338,26 +345,31 @@ mod tests {
 
     struct Leader {
         streams: SourceStreams,
-        began: Instant,
+        started: Instant,
     }
 
     impl Leader {
         fn new() -> Leader {
-            let (streams, began) = (SourceStreams::default(), Instant::now());
-            streams.lead(began, Some(1));
-            Leader { streams, began }
+            let (streams, started) = (SourceStreams::default(), Instant::now());
+            streams.set_leader_term(started, Some(1));
+            Leader { streams, started }
         }
 
         fn at(&self, second: u64) -> Instant {
-            self.began + Duration::from_secs(second)
+            self.started + Duration::from_secs(second)
         }
 
         fn open(&self, process: &str) -> StreamKey {
-            let opened = self.streams.open(self.began, name(), process.to_owned());
+            let opened = self.streams.open(self.started, name(), process.to_owned());
             opened.expect("it leads")
         }
 
-        fn beat(&self, second: u64, key: &StreamKey, problem: &str) -> Result<bool, Ended> {
+        fn heartbeat(
+            &self,
+            second: u64,
+            key: &StreamKey,
+            problem: &str,
+        ) -> Result<bool, CloseReason> {
             (self.streams).heartbeat(self.at(second), key, problem.to_owned())
         }
 
@@ -375,27 +387,27 @@ mod tests {
     fn silent_stream_is_replaced_and_cannot_write_again() {
         let leader = Leader::new();
         let (a, b) = (leader.open("a"), leader.open("b"));
-        assert_eq!(leader.beat(0, &a, ""), Ok(true));
-        assert_eq!(leader.beat(9, &b, ""), Ok(false));
+        assert_eq!(leader.heartbeat(0, &a, ""), Ok(true));
+        assert_eq!(leader.heartbeat(9, &b, ""), Ok(false));
         assert!(leader.streams.write_lock(&b).is_err());
-        assert_eq!(leader.beat(10, &b, ""), Ok(true));
-        assert_eq!(leader.beat(11, &a, ""), Err(Ended::Replaced));
+        assert_eq!(leader.heartbeat(10, &b, ""), Ok(true));
+        assert_eq!(leader.heartbeat(11, &a, ""), Err(CloseReason::Replaced));
         leader.streams.close(&b);
         assert!(leader.streams.write_lock(&a).is_err());
-        assert_eq!(leader.beat(12, &leader.open("c"), ""), Ok(true));
+        assert_eq!(leader.heartbeat(12, &leader.open("c"), ""), Ok(true));
     }
 
     #[test]
     fn stream_with_a_problem_does_not_become_active_and_counts_as_silent() {
         let leader = Leader::new();
         let (a, b) = (leader.open("a"), leader.open("b"));
-        assert_eq!(leader.beat(1, &a, ""), Ok(true));
-        assert_eq!(leader.beat(40, &a, "no apiserver"), Ok(true));
-        assert_eq!(leader.beat(40, &b, "no apiserver"), Ok(false));
+        assert_eq!(leader.heartbeat(1, &a, ""), Ok(true));
+        assert_eq!(leader.heartbeat(40, &a, "no apiserver"), Ok(true));
+        assert_eq!(leader.heartbeat(40, &b, "no apiserver"), Ok(false));
         let status = leader.status(41);
         assert_eq!(status.stale_for.map(|time| time.seconds), Some(40));
         assert_eq!((&*status.active, &*status.problem), ("a", "no apiserver"));
-        assert_eq!(leader.beat(42, &b, ""), Ok(true));
+        assert_eq!(leader.heartbeat(42, &b, ""), Ok(true));
         assert_eq!(leader.status(42).problem, "");
     }
 
@@ -403,11 +415,11 @@ mod tests {
     fn streams_end_with_the_term() {
         let leader = Leader::new();
         let a = leader.open("a");
-        assert_eq!(leader.beat(0, &a, ""), Ok(true));
-        leader.streams.lead(leader.at(5), Some(2));
+        assert_eq!(leader.heartbeat(0, &a, ""), Ok(true));
+        leader.streams.set_leader_term(leader.at(5), Some(2));
         let b = leader.open("b");
-        assert_eq!(leader.beat(6, &a, ""), Err(Ended::NotLeader));
+        assert_eq!(leader.heartbeat(6, &a, ""), Err(CloseReason::NotLeader));
         leader.streams.close(&a);
-        assert_eq!(leader.beat(6, &b, ""), Ok(true));
+        assert_eq!(leader.heartbeat(6, &b, ""), Ok(true));
     }
 }

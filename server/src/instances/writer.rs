@@ -16,16 +16,16 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Revision;
 
 use crate::auth::client_connection::ClientConnection;
-use crate::auth::own_hosts::OwnHosts;
+use crate::auth::client_hosts::ClientHosts;
 use crate::cluster::Cluster;
 use crate::errors::unexpected_outcome;
 use crate::instances::Instances;
-use crate::instances::lease::keepalive::expired_instances::Registered;
+use crate::instances::lease::keepalive::expired_instances::RegistrationKey;
 use crate::wall_clock;
 
 /// Maximum number of registrations of one call that are proposed together. Large ones would delay
 /// the messages of Raft.
-const PROPOSED_TOGETHER_MAX: usize = 100;
+const PROPOSAL_BATCH_MAX: usize = 100;
 
 /// Writes for one client. Each method fails with PERMISSION_DENIED if the certificate of the client
 /// is that of another service, or if it has expired and does not allow the change any more.
@@ -38,7 +38,7 @@ pub(crate) struct InstanceWriter<'a> {
 /// When the clients of a protocol register an instance again. An expired certificate allows only
 /// that, so that running instances stay and no new ones come.
 #[derive(Clone, Copy)]
-pub(crate) enum RegistersAgain {
+pub(crate) enum Reregistration {
     /// The client registers again when its lease is lost, with the same attributes.
     AfterLostLease,
     /// The client registers again with each new status, as Eureka's clients do. The address and the
@@ -60,10 +60,12 @@ impl InstanceWriter<'_> {
     pub(crate) async fn register(
         &self,
         request: RegisterBatch,
-        again: RegistersAgain,
+        reregistration: Reregistration,
     ) -> Result<Grant, Status> {
-        let mut results = self.register_each(vec![Ok(request)], again).await?;
-        results.pop().ok_or_else(unanswered)?
+        let mut results = self
+            .register_each(vec![Ok(request)], reregistration)
+            .await?;
+        results.pop().ok_or_else(missing_outcome)?
     }
 
     /// Returns one result for each entry of `requests`, in their order. An error among the entries
@@ -71,7 +73,7 @@ impl InstanceWriter<'_> {
     pub(crate) async fn register_each(
         &self,
         requests: Vec<Result<RegisterBatch, Status>>,
-        again: RegistersAgain,
+        reregistration: Reregistration,
     ) -> Result<Vec<Result<Grant, Status>>, Status> {
         let addresses: Vec<&Address> = requests
             .iter()
@@ -79,7 +81,7 @@ impl InstanceWriter<'_> {
             .flat_map(instances_of)
             .map(|(_, address)| address)
             .collect();
-        let own_hosts = OwnHosts::for_client(self.client, &addresses).await;
+        let client_hosts = ClientHosts::for_client(self.client, &addresses).await;
 
         // The check of an expired certificate must see all earlier registrations.
         if self.client.is_expired() {
@@ -93,25 +95,25 @@ impl InstanceWriter<'_> {
             consume_budget().await;
             let allowed = request.and_then(|request| {
                 self.log_request(&request);
-                self.authorize(request, &own_hosts, again)
+                self.authorize(request, &client_hosts, reregistration)
             });
             match allowed {
                 Ok(allowed) => {
                     ttls.push(Ok(allowed.first.ttl));
                     commands.push(Command::from(allowed));
                 }
-                Err(refusal) => ttls.push(Err(refusal)),
+                Err(rejection) => ttls.push(Err(rejection)),
             }
         }
 
         let mut outcomes = Vec::with_capacity(commands.len());
-        for part in commands.chunks(PROPOSED_TOGETHER_MAX) {
+        for chunk in commands.chunks(PROPOSAL_BATCH_MAX) {
             // After the first part has results, an error must not fail the whole call, because that
             // would hide the leases that were granted.
-            match self.cluster.raft.propose_many(part).await {
+            match self.cluster.raft.propose_many(chunk).await {
                 Ok(results) => outcomes.extend(results),
                 Err(error) if outcomes.is_empty() => return Err(error.into()),
-                Err(error) => outcomes.extend(part.iter().map(|_| Err(error.clone()))),
+                Err(error) => outcomes.extend(chunk.iter().map(|_| Err(error.clone()))),
             }
         }
 
@@ -120,7 +122,7 @@ impl InstanceWriter<'_> {
         let mut outcomes = outcomes.into_iter();
         let grant = |ttl: Result<Ttl, Status>| -> Result<Grant, Status> {
             let ttl = ttl?;
-            let outcome = outcomes.next().ok_or_else(unanswered)?;
+            let outcome = outcomes.next().ok_or_else(missing_outcome)?;
             match outcome? {
                 Outcome::Registered { revision, lease } => Ok(Grant {
                     revision,
@@ -132,8 +134,8 @@ impl InstanceWriter<'_> {
         };
         let results: Vec<_> = ttls.into_iter().map(grant).collect();
 
-        for refusal in results.iter().filter_map(|result| result.as_ref().err()) {
-            debug!(client = %self.client.address, reason = refusal.message(), "registration failed");
+        for rejection in results.iter().filter_map(|result| result.as_ref().err()) {
+            debug!(client = %self.client.address, reason = rejection.message(), "registration failed");
         }
         Ok(results)
     }
@@ -162,7 +164,7 @@ impl InstanceWriter<'_> {
         let command = Command::Deregister(Deregister {
             lease,
             at_ms: wall_clock::now_ms(),
-            identity: self.client.proven()?,
+            identity: self.client.authenticated_identity()?,
             exit_code,
         });
         match self.cluster.raft.propose(command).await? {
@@ -199,27 +201,27 @@ impl InstanceWriter<'_> {
     fn authorize(
         &self,
         mut request: RegisterBatch,
-        own_hosts: &OwnHosts,
-        again: RegistersAgain,
+        client_hosts: &ClientHosts,
+        reregistration: Reregistration,
     ) -> Result<RegisterBatch, Status> {
         let service = &request.first.service;
         self.client.require_service(service)?;
         if self.client.is_expired()
-            && let Some(instance) = self.changed_instance(&request, own_hosts, again)
+            && let Some(instance) = self.changed_instance(&request, client_hosts, reregistration)
         {
-            return Err(self.client.changed_instance_refusal(service, instance));
+            return Err(self.client.deny_instance_change(service, instance));
         }
         if let Some(reason) = self
             .cluster
-            .size_refusal(service, &request.first.instance.group)
+            .quota_error(service, &request.first.instance.group)
         {
             return Err(Status::resource_exhausted(reason));
         }
 
         let are_on_own_host =
-            instances_of(&request).all(|(_, address)| own_hosts.contains(address));
+            instances_of(&request).all(|(_, address)| client_hosts.contains(address));
         request.first.instance.may_take_address = are_on_own_host;
-        request.first.instance.registered_by = self.client.proven()?;
+        request.first.instance.registered_by = self.client.authenticated_identity()?;
         Ok(request)
     }
 
@@ -227,8 +229,8 @@ impl InstanceWriter<'_> {
     fn changed_instance<'a>(
         &self,
         request: &'a RegisterBatch,
-        own_hosts: &OwnHosts,
-        again: RegistersAgain,
+        client_hosts: &ClientHosts,
+        reregistration: Reregistration,
     ) -> Option<&'a InstanceId> {
         let name = &request.first.service;
         let group = &request.first.instance.group;
@@ -238,15 +240,16 @@ impl InstanceWriter<'_> {
             let old = registry
                 .service(name)
                 .and_then(|service| service.instance(id));
-            let new = Registered::from_request(&request.first, id, address);
-            match (again, old) {
-                (RegistersAgain::AfterLostData, _) => true,
-                (RegistersAgain::ForEachStatus, _) if !own_hosts.contains(address) => false,
+            let new = RegistrationKey::from_request(&request.first, id, address);
+            match (reregistration, old) {
+                (Reregistration::AfterLostData, _) => true,
+                (Reregistration::ForEachStatus, _) if !client_hosts.contains(address) => false,
                 (_, None) => self.instances.keepalives.has_expired(&new),
-                (RegistersAgain::AfterLostLease, Some(old)) => {
-                    old.suspect_since().is_some() && Registered::from_instance(name, old) == new
+                (Reregistration::AfterLostLease, Some(old)) => {
+                    old.suspect_since().is_some()
+                        && RegistrationKey::from_instance(name, old) == new
                 }
-                (RegistersAgain::ForEachStatus, Some(old)) => {
+                (Reregistration::ForEachStatus, Some(old)) => {
                     old.address() == address && old.group() == group
                 }
             }
@@ -266,11 +269,11 @@ impl InstanceWriter<'_> {
         };
         if self.client.is_expired()
             && let Some(address) = address()
-            && !OwnHosts::for_client(self.client, &[&address])
+            && !ClientHosts::for_client(self.client, &[&address])
                 .await
                 .contains(&address)
         {
-            return Err(self.client.changed_instance_refusal(service, id));
+            return Err(self.client.deny_instance_change(service, id));
         }
         Ok(())
     }
@@ -285,6 +288,6 @@ fn instances_of(request: &RegisterBatch) -> impl Iterator<Item = (&InstanceId, &
     iter::once((&first.id, &first.address)).chain(others)
 }
 
-fn unanswered() -> Status {
+fn missing_outcome() -> Status {
     Status::unknown("the log does not have its result")
 }

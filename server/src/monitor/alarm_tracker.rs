@@ -23,11 +23,11 @@ pub(crate) struct AlarmKey {
 #[derive(Debug, Default)]
 pub(crate) struct AlarmTracker {
     /// `None` before the first update.
-    raised: Option<BTreeMap<AlarmKey, Raised>>,
+    firing: Option<BTreeMap<AlarmKey, FiringAlarm>>,
 }
 
 #[derive(Debug)]
-struct Raised {
+struct FiringAlarm {
     /// `None`: it began before the first update.
     since_ms: Option<u64>,
     /// The alarm as it was when it began.
@@ -37,9 +37,9 @@ struct Raised {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Change {
     /// The alarm was raised already at the first update, so its start is not known.
-    Found,
-    Began,
-    Ended,
+    AlreadyFiring,
+    Fired,
+    Resolved,
 }
 
 /// A change of an alarm, with the time of the status that showed it.
@@ -53,11 +53,11 @@ pub(crate) struct AlarmChange {
 impl AlarmKey {
     pub(crate) fn new(alarm: &Alarm) -> AlarmKey {
         // A critical alarm is about a whole service. It continues when it names another group.
-        let is_of_group = alarm.severity() != Severity::Critical;
+        let is_per_group = alarm.severity() != Severity::Critical;
         AlarmKey {
             service: alarm.service.clone(),
             kind: alarm.kind,
-            group: if is_of_group {
+            group: if is_per_group {
                 alarm.group.clone()
             } else {
                 String::new()
@@ -74,45 +74,45 @@ impl AlarmTracker {
         now_ms: u64,
         alarms: impl IntoIterator<Item = &'a Alarm>,
     ) -> Vec<(Change, Alarm)> {
-        let (new_change, since_ms) = match self.raised {
-            Some(_) => (Change::Began, Some(now_ms)),
-            None => (Change::Found, None),
+        let (new_change, since_ms) = match self.firing {
+            Some(_) => (Change::Fired, Some(now_ms)),
+            None => (Change::AlreadyFiring, None),
         };
-        let mut before = self.raised.take().unwrap_or_default();
-        let raised = self.raised.insert(BTreeMap::new());
+        let mut before = self.firing.take().unwrap_or_default();
+        let firing = self.firing.insert(BTreeMap::new());
 
         let mut changes = Vec::new();
         for alarm in alarms {
-            let Entry::Vacant(entry) = raised.entry(AlarmKey::new(alarm)) else {
+            let Entry::Vacant(entry) = firing.entry(AlarmKey::new(alarm)) else {
                 continue;
             };
             if let Some(continued) = before.remove(entry.key()) {
                 entry.insert(continued);
             } else {
                 changes.push((new_change, alarm.clone()));
-                entry.insert(Raised {
+                entry.insert(FiringAlarm {
                     since_ms,
                     alarm: alarm.clone(),
                 });
             }
         }
 
-        for ended in before.into_values() {
-            changes.push((Change::Ended, ended.alarm));
+        for resolved in before.into_values() {
+            changes.push((Change::Resolved, resolved.alarm));
         }
         changes
     }
 
     /// The current alarms, as they were when they began.
-    pub(crate) fn raised(&self) -> impl Iterator<Item = &Alarm> {
-        self.raised
+    pub(crate) fn firing(&self) -> impl Iterator<Item = &Alarm> {
+        self.firing
             .iter()
             .flatten()
-            .map(|(_, raised)| &raised.alarm)
+            .map(|(_, firing)| &firing.alarm)
     }
 
     /// The current alarms of a service, each with its age. An unknown age is the highest one.
-    pub(crate) fn raised_for(
+    pub(crate) fn firing_for(
         &self,
         service: &str,
         now_ms: u64,
@@ -121,20 +121,20 @@ impl AlarmTracker {
             service: service.to_owned(),
             ..AlarmKey::default()
         };
-        self.raised
+        self.firing
             .iter()
-            .flat_map(move |raised| raised.range(first.clone()..))
+            .flat_map(move |firing| firing.range(first.clone()..))
             .take_while(move |(key, _)| key.service == service)
-            .map(move |(_, raised)| {
-                let age_ms = now_ms.saturating_sub(raised.since_ms.unwrap_or(0));
-                (&raised.alarm, Duration::from_millis(age_ms))
+            .map(move |(_, firing)| {
+                let age_ms = now_ms.saturating_sub(firing.since_ms.unwrap_or(0));
+                (&firing.alarm, Duration::from_millis(age_ms))
             })
     }
 
     /// Sets `since` of the alarms that have none, if this tracker has seen them begin.
     pub(crate) fn add_start_times(&self, alarms: &mut [Alarm]) {
         for alarm in alarms {
-            let seen = || self.raised.as_ref()?.get(&AlarmKey::new(alarm))?.since_ms;
+            let seen = || self.firing.as_ref()?.get(&AlarmKey::new(alarm))?.since_ms;
             alarm.since = alarm.since.or_else(|| seen().map(convert::timestamp));
         }
     }
@@ -156,10 +156,13 @@ mod tests {
     fn alarm_has_a_start_only_if_it_was_seen_to_begin() {
         let mut tracker = AlarmTracker::default();
         let (v1, v2) = (alarm("v1", "fails 5%"), alarm("v2", "fails 6%"));
-        assert_eq!(tracker.update(1_000, [&v1]), [(Change::Found, v1.clone())]);
+        assert_eq!(
+            tracker.update(1_000, [&v1]),
+            [(Change::AlreadyFiring, v1.clone())]
+        );
         assert_eq!(
             tracker.update(2_000, [&v1, &v2]),
-            [(Change::Began, v2.clone())]
+            [(Change::Fired, v2.clone())]
         );
         let mut both = [alarm("v1", "fails 7%"), alarm("v2", "fails 7%")];
         assert_eq!(tracker.update(3_000, &both), []);
@@ -168,7 +171,7 @@ mod tests {
             both.map(|alarm| alarm.since),
             [None, Some(convert::timestamp(2_000))]
         );
-        assert_eq!(tracker.update(4_000, [&v1]), [(Change::Ended, v2)]);
+        assert_eq!(tracker.update(4_000, [&v1]), [(Change::Resolved, v2)]);
     }
 
     #[test]

@@ -11,9 +11,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use tracing::warn;
-use trimtab_load::findings::{Evidence, Raised};
+use trimtab_load::findings::{Evidence, FiringAlarm};
 use trimtab_load::history::History;
-use trimtab_load::last_minutes::LongWindows;
+use trimtab_load::recent_history::LongWindows;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::screens::v1alpha1::{LoadHistory, TimelineKind};
@@ -26,18 +26,18 @@ use trimtab_tls::credentials;
 use crate::monitor::Monitor;
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmTracker, Change};
 use crate::monitor::alarms::{certificates, requests};
-use crate::monitor::cluster_status::own_status;
+use crate::monitor::cluster_status::local_status;
 use crate::monitor::overview::RegistryStatus;
 use crate::wall_clock;
 
 /// The pace while nobody views the status.
-const IDLE_PACE: Pace = Pace {
+const IDLE_REFRESH_RATE: RefreshRate = RefreshRate {
     minimum: Duration::from_secs(5),
     per_service: Duration::from_millis(2),
 };
 
 /// The pace while the status has viewers.
-const VIEWED_PACE: Pace = Pace {
+const ACTIVE_REFRESH_RATE: RefreshRate = RefreshRate {
     minimum: Duration::from_millis(150),
     per_service: Duration::from_micros(400),
 };
@@ -51,16 +51,16 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time between two gatherings of the status. This time grows with the number of services, so
 /// that gathering leaves time for writes.
 #[derive(Clone, Copy, Default)]
-struct Pace {
+struct RefreshRate {
     minimum: Duration,
     per_service: Duration,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Recorded {
+pub(super) struct MonitorState {
     status: ArcSwapOption<RegistryStatus>,
     /// Held while the status is gathered, so that viewers share that work.
-    gathering: tokio::sync::Mutex<()>,
+    refresh_lock: tokio::sync::Mutex<()>,
     alarms: Mutex<AlarmTracker>,
     /// The channels that get each change of `alarms`. Lock `alarms` first, so that no subscriber
     /// misses a change.
@@ -72,7 +72,7 @@ pub(super) struct Recorded {
 #[derive(Debug, Default)]
 pub(crate) struct EarlierRequests {
     pub(super) long: LongWindows,
-    pub(super) raised: Vec<Raised>,
+    pub(super) firing: Vec<FiringAlarm>,
 }
 
 impl EarlierRequests {
@@ -88,7 +88,7 @@ impl EarlierRequests {
             recent,
             long: &self.long,
             is_settled,
-            raised: &self.raised,
+            firing: &self.firing,
         }
     }
 }
@@ -104,10 +104,10 @@ impl Monitor {
         self.timeline.start();
         loop {
             // An error means that the replica is stopping.
-            let Ok(status) = self.status_at_pace(IDLE_PACE).await else {
+            let Ok(status) = self.cached_status(IDLE_REFRESH_RATE).await else {
                 return;
             };
-            let next = next_status(&status, IDLE_PACE);
+            let next = next_refresh_at(&status, IDLE_REFRESH_RATE);
             drop(status);
             sleep_until(next).await;
         }
@@ -125,9 +125,9 @@ impl Monitor {
 
             let registry = self.cluster.raft.registry();
             let period = {
-                let mut history = self.recorded.load.lock();
+                let mut history = self.state.load.lock();
                 history.add(now_ms, &poll);
-                history.last_minutes.follow_switches(&registry, now_ms);
+                history.recent_history.track_switches(&registry, now_ms);
                 history.period()
             };
             drop(registry);
@@ -139,7 +139,7 @@ impl Monitor {
     /// Logs the alarms about certificates of this replica and its clients.
     pub(super) async fn log_certificate_alarms(self: Arc<Self>) {
         loop {
-            let status = own_status(&self).await;
+            let status = local_status(&self).await;
             let client_alarms = certificates::cluster_alarms(&[status], credentials::now());
             for alarm in certificates::file_alarms(&self)
                 .into_iter()
@@ -153,32 +153,32 @@ impl Monitor {
 
     /// The last status. `None` before the replica has caught up.
     pub(crate) fn last_status(&self) -> Option<Arc<RegistryStatus>> {
-        self.recorded.status.load_full()
+        self.state.status.load_full()
     }
 
     /// A status that is as new as the number of services allows.
     pub(crate) async fn recent_status(&self) -> Result<Arc<RegistryStatus>, Status> {
-        self.status_at_pace(VIEWED_PACE).await
+        self.cached_status(ACTIVE_REFRESH_RATE).await
     }
 
     /// A status that began after this call. Requests that wait at the same time share it.
-    pub(crate) async fn new_status(&self) -> Result<Arc<RegistryStatus>, Status> {
-        self.status_at_pace(Pace::default()).await
+    pub(crate) async fn fresh_status(&self) -> Result<Arc<RegistryStatus>, Status> {
+        self.cached_status(RefreshRate::default()).await
     }
 
-    /// Returns the last status if it is new enough for `pace`. Otherwise gathers and records a new
+    /// Returns the last status if it is new enough for `rate`. Otherwise gathers and records a new
     /// status, and publishes the changes of its alarms.
-    async fn status_at_pace(&self, pace: Pace) -> Result<Arc<RegistryStatus>, Status> {
+    async fn cached_status(&self, rate: RefreshRate) -> Result<Arc<RegistryStatus>, Status> {
         let requested_at = Instant::now();
-        let _gathering = self.recorded.gathering.lock().await;
+        let _guard = self.state.refresh_lock.lock().await;
         if let Some(last) = self.last_status()
-            && requested_at < next_status(&last, pace)
+            && requested_at < next_refresh_at(&last, rate)
         {
             return Ok(last);
         }
 
         let mut status = self.gather_status().await?;
-        let mut tracker = self.recorded.alarms.lock();
+        let mut tracker = self.state.alarms.lock();
         let changes = tracker.update(status.at_ms, status.all_alarms());
         for service in &mut status.services {
             tracker.add_start_times(&mut service.alarms);
@@ -186,7 +186,7 @@ impl Monitor {
 
         self.publish_failing(&status);
         let status = Arc::new(status);
-        self.recorded.status.store(Some(Arc::clone(&status)));
+        self.state.status.store(Some(Arc::clone(&status)));
         for (change, alarm) in changes {
             self.publish_change(&AlarmChange {
                 change,
@@ -198,15 +198,15 @@ impl Monitor {
     }
 
     fn publish_change(&self, changed: &AlarmChange) {
-        self.recorded
+        self.state
             .subscribers
             .lock()
             .retain(|subscriber| subscriber.send(changed.clone()).is_ok());
 
         let kind = match changed.change {
-            Change::Found => return,
-            Change::Began => TimelineKind::AlarmFiring,
-            Change::Ended => TimelineKind::AlarmResolved,
+            Change::AlreadyFiring => return,
+            Change::Fired => TimelineKind::AlarmFiring,
+            Change::Resolved => TimelineKind::AlarmResolved,
         };
         if let Ok(service) = ServiceName::parse(&changed.alarm.service) {
             self.timeline
@@ -214,21 +214,21 @@ impl Monitor {
         }
     }
 
-    /// Returns the current alarms as [`Change::Found`], and then each later change. The channel has
+    /// Returns the current alarms as [`Change::AlreadyFiring`], and then each later change. The channel has
     /// no bound, so the receiver must not wait for I/O.
     pub(super) fn subscribe_to_alarms(&self) -> mpsc::UnboundedReceiver<AlarmChange> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let tracker = self.recorded.alarms.lock();
+        let tracker = self.state.alarms.lock();
         let at_ms = self.last_status().map_or(0, |status| status.at_ms);
-        for alarm in tracker.raised().cloned() {
+        for alarm in tracker.firing().cloned() {
             // This cannot fail, because the receiver is still here.
             let _ = sender.send(AlarmChange {
-                change: Change::Found,
+                change: Change::AlreadyFiring,
                 alarm,
                 at_ms,
             });
         }
-        self.recorded.subscribers.lock().push(sender);
+        self.state.subscribers.lock().push(sender);
         receiver
     }
 
@@ -258,7 +258,7 @@ impl Monitor {
 
     /// Sets `since` of the alarms whose start this replica has seen.
     pub(crate) fn add_alarm_times(&self, service: &mut DescribeResponse) {
-        self.recorded
+        self.state
             .alarms
             .lock()
             .add_start_times(&mut service.alarms);
@@ -275,36 +275,39 @@ impl Monitor {
         let now_ms = wall_clock::now_ms();
 
         let long = self
-            .recorded
+            .state
             .load
             .lock()
-            .last_minutes
+            .recent_history
             .windows(service, now_ms);
-        let tracker = self.recorded.alarms.lock();
-        let raised = tracker
-            .raised_for(name.as_str(), now_ms)
-            .filter_map(|(alarm, age)| requests::to_raised(alarm, age));
+        let tracker = self.state.alarms.lock();
+        let firing = tracker
+            .firing_for(name.as_str(), now_ms)
+            .filter_map(|(alarm, age)| requests::to_firing(alarm, age));
         EarlierRequests {
             long,
-            raised: raised.collect(),
+            firing: firing.collect(),
         }
     }
 
     /// The calls to all services in the last hour.
-    pub(crate) fn history_of_requests(&self) -> MutexGuard<'_, History> {
-        self.recorded.load.lock()
+    pub(crate) fn request_history(&self) -> MutexGuard<'_, History> {
+        self.state.load.lock()
     }
 
     /// The calls to a service in the periods that end after `after_ms`.
     pub(crate) fn load_history(&self, service: &ServiceName, after_ms: u64) -> LoadHistory {
-        self.recorded.load.lock().of(service.as_str(), after_ms)
+        self.state
+            .load
+            .lock()
+            .for_service(service.as_str(), after_ms)
     }
 }
 
-/// The time from which `last` is too old for `pace`.
-fn next_status(last: &RegistryStatus, pace: Pace) -> Instant {
-    let interval = pace
+/// The time from which `last` is too old for `rate`.
+fn next_refresh_at(last: &RegistryStatus, rate: RefreshRate) -> Instant {
+    let interval = rate
         .minimum
-        .max(pace.per_service * last.services.len() as u32);
-    last.began + interval
+        .max(rate.per_service * last.services.len() as u32);
+    last.started_at + interval
 }

@@ -19,7 +19,7 @@ impl Monitor {
         let cluster = self.callers.ack_collector.collect(services).await;
         let changes = self.stored(service).await.changes;
 
-        let _describing = self.describing.lock().await;
+        let _guard = self.describe_lock.lock().await;
         let acks = cluster.acks(services, route_revision);
         let mut named: Vec<_> = cluster
             .callers_of(service)

@@ -29,33 +29,33 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
         if let Some(expires_at) = client.retiring_ca_expiry(&loaded)
             && served
                 .as_ref()
-                .is_none_or(|(_, served_ends)| expires_at < *served_ends)
+                .is_none_or(|(_, served_expires_at)| expires_at < *served_expires_at)
         {
-            let ending = ExpiringCertificate {
+            let expiring = ExpiringCertificate {
                 ca_expires_first: true,
                 ..connection(&certificate.identity, expires_at)
             };
-            add_local(&mut clients, ending);
+            add_local(&mut clients, expiring);
             continue;
         }
 
         let presented = || (String::new(), certificate.not_after);
         if let Some((served_by, expires_at)) =
-            served.or_else(|| client.needs_certificate().then(presented))
+            served.or_else(|| client.is_renewal_due().then(presented))
         {
-            let ending = ExpiringCertificate {
+            let expiring = ExpiringCertificate {
                 served_by,
                 ..connection(&certificate.identity, expires_at)
             };
-            add_local(&mut clients, ending);
+            add_local(&mut clients, expiring);
         }
     }
-    for (identity, ended) in credentials.expired_clients() {
-        let ending = ExpiringCertificate {
+    for (identity, expired_at) in credentials.expired_clients() {
+        let expiring = ExpiringCertificate {
             rejected: true,
-            ..connection(&identity, ended)
+            ..connection(&identity, expired_at)
         };
-        add_local(&mut clients, ending);
+        add_local(&mut clients, expiring);
     }
 
     let mut ca_keys: Vec<u32> = loaded.ca_keys().map(crc32fast::hash).collect();
@@ -69,7 +69,7 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
 }
 
 /// The certificates of clients that end soon, summed over the replicas. The first end comes first.
-pub(super) fn ending_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertificate> {
+pub(super) fn expiring_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertificate> {
     let mut clients = Clients::new();
     let statuses = replicas.iter().flat_map(|replica| &replica.certificates);
     for client in statuses.flat_map(|status| &status.clients) {
@@ -87,7 +87,7 @@ type Clients = BTreeMap<ClientKey, ExpiringCertificate>;
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct ClientKey {
     identity: String,
-    is_refused: bool,
+    is_rejected: bool,
     /// Whether an instance serves the certificate.
     is_served: bool,
     ca_expires_first: bool,
@@ -96,7 +96,7 @@ struct ClientKey {
 fn key(client: &ExpiringCertificate) -> ClientKey {
     ClientKey {
         identity: client.identity.clone(),
-        is_refused: client.rejected,
+        is_rejected: client.rejected,
         is_served: !client.served_by.is_empty(),
         ca_expires_first: client.ca_expires_first,
     }

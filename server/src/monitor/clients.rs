@@ -119,23 +119,23 @@ fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> Con
 /// The clients of all replicas.
 pub(crate) async fn list_all(monitor: &Monitor, plaintext_only: bool) -> ListClientsResponse {
     let others = monitor.cluster.peers.ids();
-    let asked = others.iter().map(|id| async move {
+    let requests = others.iter().map(|id| async move {
         let request = ListOwnClientsRequest { plaintext_only };
-        let answer = monitor
+        let response = monitor
             .cluster
             .peers
-            .ask(*id, SHORT_TIMEOUT, &request)
+            .query(*id, SHORT_TIMEOUT, &request)
             .await;
-        answer.map_err(|_| *id)
+        response.map_err(|_| *id)
     });
 
     let mut merged = ListClientsResponse::default();
-    let answers = join_all(asked).await.into_iter();
-    for answer in answers.chain([Ok(list_local(monitor, plaintext_only))]) {
-        match answer {
-            Ok(answer) => {
-                merged.clients.extend(answer.clients);
-                merged.omitted += answer.omitted;
+    let responses = join_all(requests).await.into_iter();
+    for response in responses.chain([Ok(list_local(monitor, plaintext_only))]) {
+        match response {
+            Ok(response) => {
+                merged.clients.extend(response.clients);
+                merged.omitted += response.omitted;
             }
             Err(replica) => merged.unreachable_replicas.push(replica),
         }

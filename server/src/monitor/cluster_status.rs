@@ -26,7 +26,7 @@ impl Monitor {
         let requests = others.iter().map(|id| self.peer_status(*id));
         let (mut replicas, peer_alarms): (Vec<_>, Vec<_>) =
             join_all(requests).await.into_iter().unzip();
-        replicas.push(own_status(self).await);
+        replicas.push(local_status(self).await);
 
         let committed = replicas.iter().map(|replica| replica.commit_index).max();
         for replica in &mut replicas {
@@ -37,7 +37,7 @@ impl Monitor {
         }
         replicas.sort_by_key(|replica| replica.id);
 
-        let mut alarms = alarms_of(self, &replicas);
+        let mut alarms = collect_alarms(self, &replicas);
         alarms.extend(peer_alarms.into_iter().flatten());
         alarms::sort(&mut alarms);
 
@@ -66,22 +66,24 @@ impl Monitor {
     /// Asks another replica for its status and its local alarms.
     async fn peer_status(&self, id: u64) -> (ReplicaStatus, Vec<Alarm>) {
         let peers = &self.cluster.peers;
-        let (mut status, alarms) =
-            match peers.ask(id, SHORT_TIMEOUT, &ReplicaStatusRequest {}).await {
-                Ok(answer) => (answer.status.unwrap_or_default(), answer.alarms),
-                Err(error) => {
-                    let error = match failure_of(self, id) {
-                        Some(failure) => format!("{error}. Its last error: {failure}"),
-                        None => error.to_string(),
-                    };
-                    let unreachable = ReplicaStatus {
-                        id,
-                        error,
-                        ..ReplicaStatus::default()
-                    };
-                    (unreachable, Vec::new())
-                }
-            };
+        let (mut status, alarms) = match peers
+            .query(id, SHORT_TIMEOUT, &ReplicaStatusRequest {})
+            .await
+        {
+            Ok(response) => (response.status.unwrap_or_default(), response.alarms),
+            Err(error) => {
+                let error = match peer_failure(self, id) {
+                    Some(failure) => format!("{error}. Its last error: {failure}"),
+                    None => error.to_string(),
+                };
+                let unreachable = ReplicaStatus {
+                    id,
+                    error,
+                    ..ReplicaStatus::default()
+                };
+                (unreachable, Vec::new())
+            }
+        };
 
         if let Some(address) = peers.address(id) {
             status.address = address;
@@ -100,7 +102,7 @@ impl Monitor {
 }
 
 /// The alarms that follow from the status of these replicas, and the local ones of this replica.
-pub(crate) fn alarms_of(monitor: &Monitor, replicas: &[ReplicaStatus]) -> Vec<Alarm> {
+pub(crate) fn collect_alarms(monitor: &Monitor, replicas: &[ReplicaStatus]) -> Vec<Alarm> {
     let consensus = monitor.cluster.raft.status().borrow().clone();
     let mut alarms = cluster::alarms(&consensus, replicas, wall_clock::now_ms());
     alarms.extend(replica::local(monitor));
@@ -108,7 +110,7 @@ pub(crate) fn alarms_of(monitor: &Monitor, replicas: &[ReplicaStatus]) -> Vec<Al
 }
 
 /// The status of this replica.
-pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
+pub(crate) async fn local_status(monitor: &Monitor) -> ReplicaStatus {
     let status = monitor.cluster.raft.status().borrow().clone();
     let address = monitor.cluster.peers.local().contact.address.clone();
     let counts = monitor.cluster.raft.read(|registry| {
@@ -161,7 +163,7 @@ pub(crate) async fn own_status(monitor: &Monitor) -> ReplicaStatus {
         http_address: http_address.unwrap_or_default(),
         connections: monitor.net.connections.count() as u64,
         connections_max: monitor.net.limit.max() as u64,
-        unresponsive_peers: silent_members(monitor),
+        unresponsive_peers: unresponsive_peers(monitor),
         audit_error: monitor.net.audit.problem().unwrap_or_default(),
         certificates: certificates::status(monitor),
         accepts_plaintext: monitor.net.accepts_plaintext,
@@ -189,7 +191,7 @@ fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
 }
 
 /// The error with which a member has stopped, unless it has run since.
-fn failure_of(monitor: &Monitor, id: u64) -> Option<String> {
+fn peer_failure(monitor: &Monitor, id: u64) -> Option<String> {
     let failure = monitor
         .cluster
         .peers
@@ -202,13 +204,13 @@ fn failure_of(monitor: &Monitor, id: u64) -> Option<String> {
 }
 
 /// The members that have not answered a heartbeat for five seconds.
-fn silent_members(monitor: &Monitor) -> Vec<u64> {
-    const SILENT_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
+fn unresponsive_peers(monitor: &Monitor) -> Vec<u64> {
+    const UNRESPONSIVE_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
     let table = monitor.cluster.peers.table().borrow().clone();
-    let silent = table
+    let unresponsive = table
         .iter()
-        .filter(|(_, peer)| peer.answered_at.elapsed() >= SILENT_AFTER);
-    silent.map(|(id, _)| *id).collect()
+        .filter(|(_, peer)| peer.last_response_at.elapsed() >= UNRESPONSIVE_AFTER);
+    unresponsive.map(|(id, _)| *id).collect()
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub(super) struct Facts {
     /// The listed callers that are behind, and the reasons why callers may be missing.
     pub(super) acks: Acks,
     pub(super) load: ClusterLoad,
-    pub(super) of_replicas: AlarmsResponse,
+    pub(super) replica_alarms: AlarmsResponse,
     /// The rollout of a single service, with the leader's newest values.
     pub(super) live_rollout: Option<Rollout>,
 }
@@ -92,7 +92,7 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
     count.confirmed += facts.acks.confirmed();
     count.rejecting += rejecting.len();
     for caller in &facts.acks.laggards {
-        count.add_behind(
+        count.add_lagging(
             kind::profile(caller).confirms_within_seconds,
             caller.revision,
         );
@@ -100,28 +100,30 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
 
     let callers = CallerFacts {
         count,
-        behind: &lagging_callers::list(&facts.acks, &details.stored.changes),
+        lagging: &lagging_callers::list(&facts.acks, &details.stored.changes),
         rejection: rejecting.first().copied(),
     };
 
-    let described = match state {
+    let description = match state {
         ServiceState::Routed(view) => {
-            let mut described = routed(view, facts.load.of(name), details, &callers);
-            let silent = &facts.of_replicas.stale_sources;
+            let mut description = routed(view, facts.load.for_service(name), details, &callers);
+            let stale_sources = &facts.replica_alarms.stale_sources;
             for from in facts.registry.allowed_in(name) {
                 if from.source.is_link() {
-                    described
-                        .alarms
-                        .extend(alarms::failover::broken(view, &from.source, silent));
+                    description.alarms.extend(alarms::failover::broken(
+                        view,
+                        &from.source,
+                        stale_sources,
+                    ));
                 }
             }
-            described
+            description
         }
         ServiceState::Unrouted { revision, groups } => {
             unrouted(name, *revision, groups, &details.stored, &callers.count)
         }
     };
-    service_health::sum_up(described)
+    service_health::summarize(description)
 }
 
 /// Describes a service that has a route.
@@ -131,7 +133,7 @@ fn routed(
     details: &ServiceDetails,
     callers: &CallerFacts<'_>,
 ) -> DescribeResponse {
-    let loads = load.shown();
+    let loads = load.display_load();
     let is_scraped = load.is_scraped();
     let load_of = |group: &GroupName| {
         let load = loads.get(&Some(group.clone()));
@@ -161,7 +163,7 @@ fn routed(
         callers_confirmed: callers.count.confirmed as u32,
         window: Some(convert::duration(details.window)),
         settles_within: (!is_settled).then(|| convert::duration(details.settles_within)),
-        registers_within: details.registers_within.map(convert::duration),
+        settles_within: details.settle_remaining.map(convert::duration),
         no_instance_requests: loads.get(&None).map_or(0, |load| load.requests),
         alarms,
         mass_expiries: details.mass_expiries.clone(),
@@ -268,7 +270,7 @@ fn unrouted(
 fn group_status(group: &GroupName, state: GroupState, tally: Tally, weight: u32) -> GroupStatus {
     GroupStatus {
         name: group.to_string(),
-        state: convert::kind_of_group(state).into(),
+        state: convert::group_state(state).into(),
         instances: tally.instances,
         ready: tally.ready,
         suspect: tally.suspect,

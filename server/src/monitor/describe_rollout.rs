@@ -8,13 +8,13 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
 use trimtab_registry::state::Registry;
 use trimtab_rollout::{
-    Step, cause_to_wire, interval, is_of_current_step, short_interval_warning, stored_checkpoint,
+    Step, cause_to_wire, interval, is_for_current_step, short_interval_warning, stored_checkpoint,
 };
 
 use crate::convert;
 
 /// With fewer instances, the analysis cannot tell a faulty machine from a bad release.
-const INSTANCES_ADVISED: u32 = 3;
+const RECOMMENDED_INSTANCES: u32 = 3;
 
 /// Describes a rollout. `current` is the leader's checkpoint, if it is known. With `only`, the
 /// other services are left out.
@@ -24,7 +24,7 @@ pub(crate) fn describe(
     current: Option<RolloutCheckpoint>,
     only: Option<&ServiceName>,
 ) -> v1::Rollout {
-    let checkpoint = shown_checkpoint(rollout, current);
+    let checkpoint = display_checkpoint(rollout, current);
 
     let analysis = |service: &ServiceCheckpoint| match rollout.state {
         State::Completed => service.bake.clone(),
@@ -74,7 +74,7 @@ pub(crate) fn describe(
         step_started_at: rollout
             .step
             .map(|_| convert::timestamp(rollout.step_started_at_ms)),
-        can_step_back: rollout.can_step_back && trimtab_rollout::watches_service(&checkpoint),
+        can_step_back: rollout.can_step_back && trimtab_rollout::monitors_service(&checkpoint),
         stepped_back_from_basis_points: rollout.stepped_back_from.map(|step| plan.share(step)),
         check_output: rollout.check_output.clone(),
         route_revision: rollout.route_revision.0,
@@ -94,7 +94,7 @@ fn time_until_teardown(rollout: &Rollout, elapsed: Duration) -> Option<Duration>
 }
 
 /// Selects the checkpoint whose values are shown, and clears the values that are out of date.
-fn shown_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> RolloutCheckpoint {
+fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> RolloutCheckpoint {
     let mut checkpoint = match current {
         Some(current) if rollout.is_open() => current,
         _ => stored_checkpoint(rollout),
@@ -102,8 +102,8 @@ fn shown_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> Ro
 
     // An operator's end stores no checkpoint, so the values could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
-    let is_of_other_step = !is_of_current_step(&checkpoint, rollout);
-    if is_of_other_step || (is_ended_by_operator && rollout.state != State::Completed) {
+    let is_other_step = !is_for_current_step(&checkpoint, rollout);
+    if is_other_step || (is_ended_by_operator && rollout.state != State::Completed) {
         checkpoint.intervals = 0;
         checkpoint.elapsed_intervals = 0;
         checkpoint.waits_for = None;
@@ -162,9 +162,9 @@ fn target(registry: &Registry, canary: &Canary) -> RolloutTarget {
 fn few_instances(registry: &Registry, canary: &Canary) -> Option<String> {
     let Canary { service, group, .. } = canary;
     let instances = registry.service(service)?.group(group)?.instances;
-    (instances < INSTANCES_ADVISED).then(|| {
+    (instances < RECOMMENDED_INSTANCES).then(|| {
         format!(
-            "{service} {group} has fewer than {INSTANCES_ADVISED} instances, so a faulty machine \
+            "{service} {group} has fewer than {RECOMMENDED_INSTANCES} instances, so a faulty machine \
              can look like a bad release"
         )
     })

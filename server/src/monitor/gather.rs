@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::MutexGuard;
 use tonic::Status;
-use trimtab_load::causes::Troubled;
+use trimtab_load::causes::AlarmsByService;
 use trimtab_load::service_load::ClusterLoad;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::TablePeriod;
@@ -29,7 +29,7 @@ use crate::monitor::describe::{Facts, ServiceFacts, ServiceState, describe, list
 use crate::monitor::overview::RegistryStatus;
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::stored_state::StoredState;
-use crate::raft::transport::query::ASK_TIMEOUT;
+use crate::raft::transport::query::QUERY_TIMEOUT;
 use crate::wall_clock;
 
 /// The services of one gathering.
@@ -45,7 +45,7 @@ enum Scope {
 /// The services of a scope at one revision. Each list has one entry for each service, in the same
 /// order.
 #[derive(Default)]
-struct Selected {
+struct Selection {
     registry: Registry,
     names: Vec<ServiceName>,
     /// The revision of each route.
@@ -63,7 +63,7 @@ impl Monitor {
         request: DescribeRequest,
     ) -> Result<DescribeResponse, Status> {
         let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
-        let (facts, describing) = self.gather(Scope::One(name.clone())).await?;
+        let (facts, describe_lock) = self.gather(Scope::One(name.clone())).await?;
         let [
             service @ ServiceFacts {
                 state: ServiceState::Routed(view),
@@ -75,38 +75,40 @@ impl Monitor {
             return Err(self.cluster.unknown_service(&name));
         };
 
-        let mut described = describe(service, &facts);
-        lists::add(&mut described, view, details, &facts, |caller| {
+        let mut description = describe(service, &facts);
+        lists::add(&mut description, view, details, &facts, |caller| {
             self.callers.part_of(caller)
         });
-        for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
-            let left = self
+        for (status, (group, _)) in description.groups.iter_mut().zip(&view.groups) {
+            let remaining = self
                 .instances
                 .keepalives
-                .drain_left(&(name.clone(), group.clone()));
-            status.streams_end_within = left.map(convert::duration);
+                .drain_remaining(&(name.clone(), group.clone()));
+            status.streams_end_within = remaining.map(convert::duration);
         }
 
         let replica_alarms = alarms::replica::for_services(self, facts.possibly_stale);
-        described.alarms.splice(0..0, replica_alarms);
+        description.alarms.splice(0..0, replica_alarms);
         // Without a quorum, `replica_alarms` already has an alarm about that. Warnings about the
         // callers of each silent replica would only repeat it.
         if !facts.possibly_stale {
-            described.warnings = facts.acks.warnings().collect();
-            described
+            description.warnings = facts.acks.warnings().collect();
+            description
                 .alarms
                 .extend(alarms::callers::unknown(facts.acks.reasons_to_wait.clone()));
         }
-        let silent = &facts.of_replicas.stale_sources;
-        described
-            .alarms
-            .extend(alarms::sources::service_alarms(view, silent, facts.now_ms));
-        alarms::sort(&mut described.alarms);
-        drop(describing);
+        let stale_sources = &facts.replica_alarms.stale_sources;
+        description.alarms.extend(alarms::sources::service_alarms(
+            view,
+            stale_sources,
+            facts.now_ms,
+        ));
+        alarms::sort(&mut description.alarms);
+        drop(describe_lock);
 
         // A recent status of all services is expensive to gather. It is needed only if this service
         // is part of an incident, whose cause or symptoms are in other services.
-        let is_in_incident = described.alarms.iter().any(causes::is_trouble)
+        let is_in_incident = description.alarms.iter().any(causes::is_health_alarm)
             && facts.load.failed_requests.involves(&name);
         let others = if is_in_incident {
             self.recent_status().await.ok()
@@ -114,15 +116,15 @@ impl Monitor {
             None
         };
         self.explain_incidents(
-            std::slice::from_mut(&mut described),
+            std::slice::from_mut(&mut description),
             others.as_deref(),
             &facts,
         );
 
         Ok(DescribeResponse {
             possibly_stale: facts.possibly_stale,
-            rollout: facts.live_rollout.or(described.rollout),
-            ..described
+            rollout: facts.live_rollout.or(description.rollout),
+            ..description
         })
     }
 
@@ -148,10 +150,12 @@ impl Monitor {
                 .chain(facts.acks.reasons_to_wait.clone());
             alarms.extend(alarms::callers::unknown(reasons));
         }
-        let silent = facts.of_replicas.stale_sources.iter();
-        alarms.extend(silent.flat_map(|source| alarms::sources::silent(source, facts.now_ms)));
+        let stale_sources = facts.replica_alarms.stale_sources.iter();
+        alarms.extend(
+            stale_sources.flat_map(|source| alarms::sources::stale_alarms(source, facts.now_ms)),
+        );
         alarms.extend(certificates::summary(
-            facts.of_replicas.certificate_severity(),
+            facts.replica_alarms.certificate_severity(),
         ));
         alarms::sort(&mut alarms);
 
@@ -193,14 +197,14 @@ impl Monitor {
     }
 
     /// The services that had an alarm about their calls or instances in the last status.
-    pub(crate) fn troubled_services(&self) -> Troubled {
+    pub(crate) fn degraded_services(&self) -> AlarmsByService {
         self.last_status()
-            .map(|status| causes::troubled(&status.services, status.at_ms))
+            .map(|status| causes::degraded(&status.services, status.at_ms))
             .unwrap_or_default()
     }
 
     /// Reads the services of `scope` from the registry, and asks all replicas about them. For a
-    /// single service, this also returns the guard of `describing`. That lock is taken after the
+    /// single service, this also returns the guard of `describe_lock`. That lock is taken after the
     /// replicas have answered, so that a slow replica does not block other requests.
     async fn gather(&self, scope: Scope) -> Result<(Facts, Option<MutexGuard<'_, ()>>), Status> {
         self.cluster.require_caught_up()?;
@@ -209,8 +213,8 @@ impl Monitor {
 
         let selection = scope.clone();
         // All reads use one copy, so that a route and its rollout are those of one revision.
-        let read = move |registry: &Registry| Selected::read(registry, &selection, now_ms);
-        let Selected {
+        let read = move |registry: &Registry| Selection::read(registry, &selection, now_ms);
+        let Selection {
             registry,
             names,
             revisions,
@@ -224,20 +228,20 @@ impl Monitor {
             Scope::Page { after, .. } => (TablePeriod::Unspecified, after.is_empty()),
         };
         let first_revision = revisions.first().copied();
-        let ((callers, live_rollout), load, of_replicas) = tokio::join!(
+        let ((callers, live_rollout), load, replica_alarms) = tokio::join!(
             self.callers_and_rollout(&scope, &registry, &names, revisions),
-            self.callers.poll_load(Some(&names), table, ASK_TIMEOUT),
+            self.callers.poll_load(Some(&names), table, QUERY_TIMEOUT),
             other_replicas::collect(self, &names, with_certificates),
         );
 
-        let describing = match scope {
-            Scope::One(_) => Some(self.describing.lock().await),
+        let describe_lock = match scope {
+            Scope::One(_) => Some(self.describe_lock.lock().await),
             Scope::Page { .. } => None,
         };
         // A page lists no callers, so only the revision of a single service matters here.
         let acks = callers.acks(&names, first_revision.unwrap_or(0));
 
-        let services = self.service_facts(&registry, names, states, &of_replicas.mass_expiries);
+        let services = self.service_facts(&registry, names, states, &replica_alarms.mass_expiries);
         let facts = Facts {
             services,
             registry,
@@ -246,10 +250,10 @@ impl Monitor {
             callers,
             acks,
             load: load.recent(),
-            of_replicas,
+            replica_alarms,
             live_rollout,
         };
-        Ok((facts, describing))
+        Ok((facts, describe_lock))
     }
 
     /// Asks all replicas for the callers of `names`. For a single service, also asks the leader for
@@ -303,10 +307,10 @@ impl Monitor {
         services
     }
 
-    /// The recent calls to some services, from the replicas that answer `within` this time.
-    pub(crate) async fn load(&self, services: &[ServiceName], within: Duration) -> ClusterLoad {
+    /// The recent calls to some services, from the replicas that answer `timeout` this time.
+    pub(crate) async fn load(&self, services: &[ServiceName], timeout: Duration) -> ClusterLoad {
         self.callers
-            .poll_load(Some(services), TablePeriod::Unspecified, within)
+            .poll_load(Some(services), TablePeriod::Unspecified, timeout)
             .await
             .recent()
     }
@@ -320,11 +324,11 @@ impl Monitor {
     }
 }
 
-impl Selected {
-    fn read(registry: &Registry, scope: &Scope, now_ms: u64) -> Selected {
-        let mut selected = Selected {
+impl Selection {
+    fn read(registry: &Registry, scope: &Scope, now_ms: u64) -> Selection {
+        let mut selected = Selection {
             registry: registry.clone(),
-            ..Selected::default()
+            ..Selection::default()
         };
         for service in scope.services(registry) {
             let stored = StoredState::read(registry, service.name(), now_ms);

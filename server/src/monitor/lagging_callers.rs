@@ -13,17 +13,17 @@ const LISTED_MAX: usize = 100;
 
 /// A caller, and the time since the first change that it has not confirmed; `None` if it has
 /// confirmed nothing yet.
-pub(crate) type Behind<'a> = (&'a CallerAck, Option<Duration>);
+pub(crate) type CallerLag<'a> = (&'a CallerAck, Option<Duration>);
 
 /// Callers that use an older route, the most overdue first. `changes` has the route revisions and
 /// their age.
-pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Behind<'a>> {
+pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<CallerLag<'a>> {
     let laggards = acks.laggards.iter();
-    let mut behind: Vec<Behind<'_>> = laggards
+    let mut lagging: Vec<CallerLag<'_>> = laggards
         .map(|caller| (caller, lag(caller.revision, changes)))
         .collect();
-    behind.sort_by_key(|(caller, lag)| (caller.caller_id.is_empty(), Reverse(*lag)));
-    behind
+    lagging.sort_by_key(|(caller, lag)| (caller.caller_id.is_empty(), Reverse(*lag)));
+    lagging
 }
 
 /// The age of the first of `changes` after the revision that a caller has confirmed.
@@ -38,8 +38,8 @@ pub(super) fn lag(confirmed: u64, changes: &[(u64, Duration)]) -> Option<Duratio
     Some(*age)
 }
 
-pub(crate) fn messages(behind: &[Behind<'_>]) -> Vec<LaggingCaller> {
-    let listed = behind.iter().take(LISTED_MAX);
+pub(crate) fn messages(lagging: &[CallerLag<'_>]) -> Vec<LaggingCaller> {
+    let listed = lagging.iter().take(LISTED_MAX);
     let messages = listed.map(|(caller, lag)| LaggingCaller {
         caller_id: caller.caller_id.clone(),
         name: caller.name.clone(),
@@ -68,8 +68,8 @@ mod tests {
         };
         let seconds = Duration::from_secs;
         let changes = [(30, seconds(1)), (20, seconds(240)), (10, seconds(900))];
-        let behind = list(&acks, &changes);
-        let ages = behind
+        let lagging = list(&acks, &changes);
+        let ages = lagging
             .iter()
             .map(|(caller, age)| (caller.name.as_str(), *age));
         let expected = [

@@ -34,8 +34,8 @@ const INSTANCE_SEARCH_LEN_MIN: usize = 2;
 /// The descriptions of all services.
 #[derive(Debug)]
 pub(crate) struct RegistryStatus {
-    pub(super) began: Instant,
-    /// The wall clock at `began`.
+    pub(super) started_at: Instant,
+    /// The wall clock at `started_at`.
     pub(crate) at_ms: u64,
     /// The services, sorted by urgency and then by name.
     pub(crate) services: Vec<DescribeResponse>,
@@ -99,26 +99,26 @@ pub(super) fn is_unhealthy(service: &DescribeResponse) -> bool {
 impl Monitor {
     /// Describes all services now.
     pub(super) async fn gather_status(&self) -> Result<RegistryStatus, Status> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let at_ms = wall_clock::now_ms();
 
-        let mut described = self.describe_all(DescribeAllRequest::default()).await?;
-        while described.more
-            && let Some(last) = described.services.last()
+        let mut description = self.describe_all(DescribeAllRequest::default()).await?;
+        while description.more
+            && let Some(last) = description.services.last()
         {
             let after = last.service.clone();
             let page = self
                 .describe_all(DescribeAllRequest { after, limit: 0 })
                 .await?;
-            described.services.extend(page.services);
-            described.possibly_stale |= page.possibly_stale;
-            described.more = page.more;
+            description.services.extend(page.services);
+            description.possibly_stale |= page.possibly_stale;
+            description.more = page.more;
         }
-        sort_by_urgency(&mut described.services);
+        sort_by_urgency(&mut description.services);
 
         // The description of a service drops an ended rollout when the route changes again. Such a
         // rollout is out of date, so the overview leaves it out too.
-        let current: HashSet<u64> = described
+        let current: HashSet<u64> = description
             .services
             .iter()
             .flat_map(|service| &service.rollout)
@@ -129,11 +129,11 @@ impl Monitor {
 
         Ok(RegistryStatus {
             registry: self.cluster.raft.registry(),
-            began,
+            started_at,
             at_ms,
-            services: described.services,
-            alarms: described.alarms,
-            possibly_stale: described.possibly_stale,
+            services: description.services,
+            alarms: description.alarms,
+            possibly_stale: description.possibly_stale,
             rollouts,
         })
     }
@@ -150,7 +150,7 @@ impl RegistryStatus {
         let mut changes: Vec<_> = self
             .registry
             .services()
-            .filter_map(Service::last_change_of_weights)
+            .filter_map(Service::last_weight_change)
             .filter(|change| self.at_ms.saturating_sub(change.at_ms) <= CHANGE_AGE_MS_MAX)
             .collect();
         changes.sort_by_key(|change| Reverse(change.revision));
@@ -194,13 +194,13 @@ impl RegistryStatus {
     }
 
     pub(crate) fn page(&self, selection: &Selection) -> Overview {
-        let is_shown =
+        let is_visible =
             |service: &&DescribeResponse| selection.all || service.gone_for() < Some(HIDDEN_AFTER);
-        let shown = self.services.iter().filter(is_shown);
-        let unhealthy = shown.clone().filter(|service| is_unhealthy(service));
+        let visible = self.services.iter().filter(is_visible);
+        let unhealthy = visible.clone().filter(|service| is_unhealthy(service));
 
         let search = selection.search.to_ascii_lowercase();
-        let mut found: Vec<_> = shown
+        let mut found: Vec<_> = visible
             .clone()
             .filter(|service| {
                 service.service.contains(&search) || self.has_instance_with(service, &search)
@@ -215,7 +215,7 @@ impl RegistryStatus {
             });
         }
 
-        let total = shown.count();
+        let total = visible.count();
         let matching = found.len();
         let page = found
             .into_iter()

@@ -15,7 +15,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::limits::ENDED_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::rejection::{Invalid, Rejection, RolloutRefusal};
+use trimtab_registry::rejection::{Invalid, Rejection, RolloutRejection};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Rollout;
 use trimtab_registry::state::Registry;
@@ -26,7 +26,7 @@ use crate::monitor::Monitor;
 use crate::monitor::describe_rollout::describe;
 
 /// How long a description waits for other replicas.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Checkpoints = BTreeMap<u64, RolloutCheckpoint>;
 
@@ -42,11 +42,11 @@ impl Monitor {
         let found = match &request.key {
             Some(Key::Id(id)) => rollouts
                 .get(Revision(*id))
-                .ok_or(RolloutRefusal::Unknown(Revision(*id))),
+                .ok_or(RolloutRejection::Unknown(Revision(*id))),
             Some(Key::Service(name)) => {
                 let service = self.known_service(&registry, name)?;
-                let newest = rollouts.of_service(&service).next();
-                newest.ok_or(RolloutRefusal::NoneOfService(service))
+                let newest = rollouts.for_service(&service).next();
+                newest.ok_or(RolloutRejection::NoRollout(service))
             }
             None => {
                 return Err(from_invalid(Invalid::new(
@@ -56,7 +56,7 @@ impl Monitor {
                 )));
             }
         };
-        let found = found.map_err(|refusal| self.missing(refusal.into(), possibly_stale))?;
+        let found = found.map_err(|rejection| self.missing(rejection.into(), possibly_stale))?;
 
         let mut rollout = self
             .describe_rollouts(&registry, &[found], None)
@@ -65,15 +65,15 @@ impl Monitor {
 
         // A command that follows a rollout asks each second. Listing all callers costs too much for
         // that.
-        let is_followed = |rollout: &v1::Rollout| {
-            let has_answer = matches!(
+        let is_polled = |rollout: &v1::Rollout| {
+            let has_verdict = matches!(
                 rollout.state(),
                 RolloutState::Completed | RolloutState::Held
             );
-            matches!(request.key, Some(Key::Id(_))) && !has_answer
+            matches!(request.key, Some(Key::Id(_))) && !has_verdict
         };
-        if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_followed(rollout)) {
-            self.warn_of_dns_callers(rollout).await;
+        if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_polled(rollout)) {
+            self.warn_about_dns_callers(rollout).await;
         }
 
         Ok(GetRolloutResponse {
@@ -93,7 +93,7 @@ impl Monitor {
             open_and_recent(&registry)
         } else {
             let service = self.known_service(&registry, &request.service)?;
-            rollouts.of_service(&service).collect()
+            rollouts.for_service(&service).collect()
         };
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
 
@@ -120,7 +120,7 @@ impl Monitor {
     ) -> Option<v1::Rollout> {
         let live = registry
             .rollouts()
-            .judged(service)
+            .under_analysis(service)
             .filter(|rollout| rollout.is_live())?;
         self.describe_rollouts(registry, &[live], Some(service))
             .await
@@ -168,43 +168,43 @@ impl Monitor {
             .leader_checkpoints(open.map(|rollout| rollout.id.0).collect())
             .await;
 
-        let described = rollouts.iter().map(|rollout| {
+        let description = rollouts.iter().map(|rollout| {
             let checkpoint = current
                 .as_mut()
                 .and_then(|checkpoints| checkpoints.remove(&rollout.id.0));
-            let mut described = describe(registry, rollout, checkpoint, only);
+            let mut description = describe(registry, rollout, checkpoint, only);
             if current.is_none() && rollout.is_live() {
                 let warning = "no leader answered, so these values are from its last checkpoint";
-                described.warnings.push(warning.to_owned());
+                description.warnings.push(warning.to_owned());
             }
-            described
+            description
         });
-        described.collect()
+        description.collect()
     }
 
     /// The leader's current checkpoints of these rollouts. `None` if no leader answered.
     async fn leader_checkpoints(&self, ids: Vec<u64>) -> Option<Checkpoints> {
         let leader = self.cluster.raft.status().borrow().leader();
         if ids.is_empty() || leader == Some(self.cluster.id) {
-            return Some(own_checkpoints(self, &ids));
+            return Some(local_checkpoints(self, &ids));
         }
 
         let request = RolloutCheckpointsRequest { ids };
-        let answer = self
+        let response = self
             .cluster
             .peers
-            .ask(leader?, ANSWER_TIMEOUT, &request)
+            .query(leader?, PEER_TIMEOUT, &request)
             .await;
-        Some(answer.ok()?.checkpoints)
+        Some(response.ok()?.checkpoints)
     }
 
     /// Adds a warning for each service of a rollout whose callers report nothing, unless its
     /// instances have metrics. Adds none if the replicas do not answer in time.
-    pub(crate) async fn warn_of_dns_callers(&self, rollout: &mut v1::Rollout) {
+    pub(crate) async fn warn_about_dns_callers(&self, rollout: &mut v1::Rollout) {
         let names = rollout.targets.iter().map(|target| target.service.parse());
         let services: Vec<ServiceName> = names.flatten().collect();
         let collect = self.callers.ack_collector.collect(&services);
-        let Ok(callers) = timeout(ANSWER_TIMEOUT, collect).await else {
+        let Ok(callers) = timeout(PEER_TIMEOUT, collect).await else {
             return;
         };
 
@@ -217,16 +217,16 @@ impl Monitor {
                     .flat_map(|found| found.instances())
                     .any(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some())
             };
-            let silent = callers
+            let non_reporting = callers
                 .callers_of(service)
                 .find(|caller| kind::profile(caller).lacks_load_reports);
-            if let Some(silent) = silent
+            if let Some(non_reporting) = non_reporting
                 && !has_metrics()
             {
                 rollout.warnings.push(format!(
                     "{service} has callers that use {}. They report nothing, so their calls are \
                      not judged. Instances with --metrics count them",
-                    silent.kind
+                    non_reporting.kind
                 ));
             }
         }
@@ -234,7 +234,7 @@ impl Monitor {
 }
 
 /// The current checkpoints of some rollouts, if this replica leads.
-pub(crate) fn own_checkpoints(monitor: &Monitor, ids: &[u64]) -> Checkpoints {
+pub(crate) fn local_checkpoints(monitor: &Monitor, ids: &[u64]) -> Checkpoints {
     let controller = monitor.analysis.lock();
     let checkpoint = |id: &u64| Some((*id, controller.as_ref()?.checkpoint(Revision(*id))?));
     ids.iter().filter_map(checkpoint).collect()

@@ -20,7 +20,7 @@ pub(crate) struct ServiceDetails {
     /// Time until the period has no call from before the last change of the route.
     pub(crate) settles_within: Duration,
     /// After a restore: the time left for instances to register.
-    pub(crate) registers_within: Option<Duration>,
+    pub(crate) settle_remaining: Option<Duration>,
     pub(crate) mass_expiries: Vec<MassExpiry>,
     /// Instance ids that were registered repeatedly, and how often.
     pub(crate) contested_ids: Vec<(InstanceId, usize)>,
@@ -45,7 +45,7 @@ impl ServiceDetails {
         ServiceDetails {
             window: now.min(LOAD_WINDOW),
             settles_within: monitor.callers.disruptions.settles_within(now, service),
-            registers_within: monitor.cluster.registers_within(),
+            settle_remaining: monitor.cluster.settle_remaining(),
             loss: monitor
                 .callers
                 .disruptions

@@ -9,21 +9,21 @@ use crate::convert;
 use crate::monitor::alarms;
 
 /// Sets the fields that follow from the groups, callers and alarms of the service.
-pub(super) fn sum_up(mut described: DescribeResponse) -> DescribeResponse {
-    for alarm in &mut described.alarms {
-        alarm.service.clone_from(&described.service);
+pub(super) fn summarize(mut description: DescribeResponse) -> DescribeResponse {
+    for alarm in &mut description.alarms {
+        alarm.service.clone_from(&description.service);
     }
-    alarms::sort(&mut described.alarms);
+    alarms::sort(&mut description.alarms);
 
-    described.totals = Some(totals(&described));
-    described.gone_for = gone_for(&described).map(convert::duration);
-    described.health = health(&described).into();
-    described
+    description.totals = Some(totals(&description));
+    description.gone_for = gone_for(&description).map(convert::duration);
+    description.health = health(&description).into();
+    description
 }
 
-fn totals(described: &DescribeResponse) -> ServiceTotals {
+fn totals(description: &DescribeResponse) -> ServiceTotals {
     let groups = || {
-        described
+        description
             .groups
             .iter()
             .filter(|group| group.state() != trimtab_proto::v1::GroupState::Remote)
@@ -31,41 +31,41 @@ fn totals(described: &DescribeResponse) -> ServiceTotals {
     ServiceTotals {
         instances: groups().map(|group| group.instances).sum(),
         ready: groups().map(|group| group.ready).sum(),
-        ..described.totals.unwrap_or_default()
+        ..description.totals.unwrap_or_default()
     }
 }
 
 /// The time since the last instance left. `None` while there are instances or callers.
-fn gone_for(described: &DescribeResponse) -> Option<Duration> {
-    if described.callers > 0 {
+fn gone_for(description: &DescribeResponse) -> Option<Duration> {
+    if description.callers > 0 {
         return None;
     }
 
     let gone_for = |group: &GroupStatus| duration::parse(group.gone_for.as_ref()?);
-    let times: Option<Vec<Duration>> = described.groups.iter().map(gone_for).collect();
+    let times: Option<Vec<Duration>> = description.groups.iter().map(gone_for).collect();
     times?.into_iter().min()
 }
 
-fn health(described: &DescribeResponse) -> ServiceHealth {
+fn health(description: &DescribeResponse) -> ServiceHealth {
     let serves = |group: &GroupStatus| group.intended_basis_points > 0 && group.ready > 0;
-    let has_alarms = !described.alarms.is_empty();
+    let has_alarms = !description.alarms.is_empty();
     // Ten failures in the window raise an alarm. A service with few calls never has so many.
     let ServiceTotals {
         requests, errors, ..
-    } = described.totals.unwrap_or_default();
+    } = description.totals.unwrap_or_default();
     let mostly_fails = errors >= 2
         && errors >= requests - errors.min(requests)
-        && described.settles_within.is_none();
+        && description.settles_within.is_none();
 
-    if described.gone_for.is_some() {
+    if description.gone_for.is_some() {
         ServiceHealth::Gone
-    } else if has_alarms && described.groups.iter().any(serves) {
+    } else if has_alarms && description.groups.iter().any(serves) {
         ServiceHealth::Degraded
     } else if has_alarms {
         ServiceHealth::Down
     } else if mostly_fails {
         ServiceHealth::Degraded
-    } else if described.route.is_none() {
+    } else if description.route.is_none() {
         ServiceHealth::Starting
     } else {
         ServiceHealth::Healthy
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn service_is_down_without_a_ready_instance_in_its_route() {
-        let health = |ready, alarms| sum_up(catalog(ready, alarms)).health();
+        let health = |ready, alarms| summarize(catalog(ready, alarms)).health();
         assert_eq!(health(1, 0), ServiceHealth::Healthy);
         assert_eq!(health(1, 1), ServiceHealth::Degraded);
         assert_eq!(health(0, 1), ServiceHealth::Down);
@@ -115,22 +115,22 @@ mod tests {
             errors: 7,
             ..ServiceTotals::default()
         };
-        assert_eq!(sum_up(catalog(1, 0)).totals, Some(expected));
+        assert_eq!(summarize(catalog(1, 0)).totals, Some(expected));
     }
 
     #[test]
     fn service_is_gone_without_instances_and_callers() {
-        let mut described = catalog(0, 1);
+        let mut description = catalog(0, 1);
         let seconds = |seconds| Some(convert::duration(Duration::from_secs(seconds)));
-        described.groups[0].gone_for = seconds(60);
-        assert_eq!(sum_up(described.clone()).gone_for, None);
-        described.groups[1].gone_for = seconds(9);
-        let gone = sum_up(described.clone());
+        description.groups[0].gone_for = seconds(60);
+        assert_eq!(summarize(description.clone()).gone_for, None);
+        description.groups[1].gone_for = seconds(9);
+        let gone = summarize(description.clone());
         assert_eq!(
             (gone.health(), gone.gone_for),
             (ServiceHealth::Gone, seconds(9))
         );
-        described.callers = 1;
-        assert_eq!(sum_up(described).health(), ServiceHealth::Down);
+        description.callers = 1;
+        assert_eq!(summarize(description).health(), ServiceHealth::Down);
     }
 }

@@ -12,7 +12,7 @@ use trimtab_registry::name::ServiceName;
 use crate::convert;
 use crate::monitor::Monitor;
 use crate::monitor::overview::is_unhealthy;
-use crate::raft::transport::query::ASK_TIMEOUT;
+use crate::raft::transport::query::QUERY_TIMEOUT;
 
 /// A map with more services cannot be read on one screen.
 const SERVICES_MAX: usize = 40;
@@ -28,7 +28,7 @@ impl Monitor {
 
         let (status, poll) = tokio::join!(
             self.recent_status(),
-            self.callers.poll_dependencies(ASK_TIMEOUT)
+            self.callers.poll_dependencies(QUERY_TIMEOUT)
         );
         let status = status?;
         let edges = poll.dependencies();
@@ -40,7 +40,7 @@ impl Monitor {
             .filter(|service| service.health() != ServiceHealth::Gone)
             .collect();
         let mut services = match center {
-            Some(center) => center_then_neighbours(center, &existing, &edges),
+            Some(center) => center_and_neighbors(center, &existing, &edges),
             None if existing.len() <= SERVICES_MAX => existing.clone(),
             None => unhealthy_services(&existing),
         };
@@ -49,23 +49,24 @@ impl Monitor {
         let omitted = services.len().saturating_sub(SERVICES_MAX);
         services.truncate(SERVICES_MAX);
 
-        let shown = names(&services);
+        let visible = names(&services);
         let registered = names(&existing);
-        let is_on_map = |caller: &str, called: &str| match center {
-            Some(center) => center == caller || center == called,
+        let is_on_map = |caller: &str, callee: &str| match center {
+            Some(center) => center == caller || center == callee,
             // A caller need not be a registered service, such as a batch job.
             None => {
-                shown.contains(called) && (shown.contains(caller) || !registered.contains(caller))
+                visible.contains(callee)
+                    && (visible.contains(caller) || !registered.contains(caller))
             }
         };
         let dependencies: Vec<Dependency> = edges
             .iter()
-            .filter(|&(&(caller, _, called), _)| is_on_map(caller, called))
+            .filter(|&(&(caller, _, callee), _)| is_on_map(caller, callee))
             .take(SERVICES_MAX * SERVICES_MAX)
-            .map(|(&(caller, group, called), requests)| Dependency {
+            .map(|(&(caller, group, callee), requests)| Dependency {
                 caller_service: caller.to_owned(),
                 caller_group: group.to_owned(),
-                service: called.to_owned(),
+                service: callee.to_owned(),
                 requests: requests.requests,
                 errors: requests.errors,
                 latency_mean: requests.mean_latency().map(convert::duration),
@@ -87,16 +88,16 @@ impl Monitor {
 
 /// Selects the center, and then the services that call it or that it calls. The keys of `edges` are
 /// the calling service, its group, and the called service.
-fn center_then_neighbours<'a>(
+fn center_and_neighbors<'a>(
     center: &str,
     services: &[&'a DescribeResponse],
     edges: &BTreeMap<(&str, &str, &str), Requests>,
 ) -> Vec<&'a DescribeResponse> {
     let mut wanted = BTreeSet::from([center]);
-    for &(caller, _, called) in edges.keys() {
+    for &(caller, _, callee) in edges.keys() {
         if caller == center {
-            wanted.insert(called);
-        } else if called == center {
+            wanted.insert(callee);
+        } else if callee == center {
             wanted.insert(caller);
         }
     }

@@ -37,10 +37,10 @@ impl Monitor {
 }
 
 /// The sources that have instances or are connected, if this replica leads. Sources that
-/// `is_wanted` rejects are left out before their instances are counted.
+/// `predicate` rejects are left out before their instances are counted.
 pub(super) fn statuses(
     monitor: &Monitor,
-    is_wanted: fn(&SourceStatus) -> bool,
+    predicate: fn(&SourceStatus) -> bool,
 ) -> Vec<SourceStatus> {
     let registry = monitor.cluster.raft.registry();
     let mut statuses = monitor
@@ -51,10 +51,12 @@ pub(super) fn statuses(
         status.stale_namespaces = stale_namespaces(monitor, &registry, name);
     }
 
-    let wanted = statuses.into_iter().filter(|(_, status)| is_wanted(status));
+    let wanted = statuses.into_iter().filter(|(_, status)| predicate(status));
     let counted = wanted.map(|(name, status)| {
-        let instances = registry.services_of(&name).flat_map(Service::instances);
-        let imported = instances.filter(|instance| instance.is_of_source(&name));
+        let instances = registry
+            .services_for_source(&name)
+            .flat_map(Service::instances);
+        let imported = instances.filter(|instance| instance.is_from_source(&name));
         SourceStatus {
             instances: imported.count() as u32,
             ..status
@@ -81,14 +83,14 @@ fn stale_namespaces(
             .filter(|(_, from)| from.source == *source)
     };
     let names = allowed().map(|(_, from)| &from.namespace).collect();
-    let mut silent = monitor
+    let mut stale = monitor
         .instances
         .sources
         .stale_namespaces(Instant::now(), source, names)
         .unwrap_or_default();
 
     for (service, from) in allowed() {
-        if let Some(namespace) = silent
+        if let Some(namespace) = stale
             .iter_mut()
             .find(|namespace| namespace.name == from.namespace.as_str())
         {
@@ -103,6 +105,6 @@ fn stale_namespaces(
     }
 
     // A namespace that is not watched matters only if it still has instances.
-    silent.retain(|namespace| namespace.instances > 0 || !namespace.problem.is_empty());
-    silent
+    stale.retain(|namespace| namespace.instances > 0 || !namespace.problem.is_empty());
+    stale
 }

@@ -32,7 +32,7 @@ pub(crate) struct StoredState {
     pub(crate) gone: BTreeMap<GroupName, Duration>,
     /// Groups that are being torn down. A view does not show this for a group that was rolled back.
     pub(crate) retiring: Vec<GroupName>,
-    /// See [`Registry::revocable_groups`].
+    /// See [`Registry::rollback_candidates`].
     pub(crate) revocable: BTreeMap<GroupName, Option<TooFewReady>>,
     pub(crate) has_sources: bool,
     /// The groups that had a rolling update since the last change of the route.
@@ -78,7 +78,7 @@ impl StoredState {
 
         let rollouts = registry.rollouts();
         let newest = rollouts
-            .of_service(name)
+            .for_service(name)
             .next()
             .filter(|rollout| rollout.is_open() || rollout.revision >= service.route_revision());
 
@@ -89,7 +89,7 @@ impl StoredState {
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
             bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
-            revocable: registry.revocable_groups(name),
+            revocable: registry.rollback_candidates(name),
             has_sources: registry.has_owning_source(name),
             updated_groups: updates
                 .filter_map(|change| change.subject.clone())

@@ -99,7 +99,7 @@ impl Setting {
     }
 
     /// Whether the route asks callers for more than to take instances in turn.
-    fn is_on(self, route: &Route) -> bool {
+    fn is_enabled(self, route: &Route) -> bool {
         let policy = &route.policy;
         match self {
             Setting::Balancing => policy.balancing != Balancing::RoundRobin,
@@ -112,7 +112,7 @@ impl Setting {
     }
 
     /// Why a caller cannot obey this setting, which is on. `None` if it can.
-    fn obstacle(self, route: &Route, caller: &CallerAck) -> Option<&'static str> {
+    fn unsupported_reason(self, route: &Route, caller: &CallerAck) -> Option<&'static str> {
         let profile = kind::profile(caller);
         if profile.is_link {
             return None;
@@ -150,13 +150,13 @@ impl Setting {
 
     /// One entry for each kind of caller that cannot obey, the most frequent kinds first.
     fn unsupported(self, route: &Route, callers: &[&CallerAck]) -> Vec<UnsupportedSetting> {
-        if !self.is_on(route) {
+        if !self.is_enabled(route) {
             return Vec::new();
         }
 
         let mut by_kind: BTreeMap<&str, UnsupportedSetting> = BTreeMap::new();
         for caller in callers {
-            let Some(reason) = self.obstacle(route, caller) else {
+            let Some(reason) = self.unsupported_reason(route, caller) else {
                 continue;
             };
 
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     fn route(policy: RoutePolicy) -> Route {
-        Route::whole(GroupName::parse("v1").expect("valid"), policy)
+        Route::single(GroupName::parse("v1").expect("valid"), policy)
     }
 
     fn caller(profile: CallerProfile, zone: &str) -> CallerAck {

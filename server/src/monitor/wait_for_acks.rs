@@ -24,15 +24,15 @@ use crate::monitor::Monitor;
 /// Maximum number of callers that one answer lists as behind.
 const LAGGARDS_MAX: usize = 100;
 /// Minimum time between two requests to the replicas.
-const ROUND_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The time between two requests is at least the age of the stream divided by this. So a stream
 /// that never ends costs little.
-const AGE_PER_ROUND: u32 = 20;
+const POLL_BACKOFF_DIVISOR: u32 = 20;
 /// Minimum time between two requests when all connected callers have confirmed, and others may
 /// reconnect.
-const ROUND_FOR_ABSENT_EVERY: Duration = Duration::from_millis(100);
+const ABSENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which an answer is sent although nothing changed.
-const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Monitor {
     /// Sends an answer after each change and each second, until all callers have confirmed.
@@ -72,8 +72,8 @@ impl Monitor {
         // the connections to them.
         Ok(stream::unfold(wait, |mut wait| async move {
             let next = tokio::spawn(async move {
-                let answer = wait.next().await?;
-                Some((answer, wait))
+                let response = wait.next().await?;
+                Some((response, wait))
             });
             AbortOnDropHandle::new(next).await.ok()?
         }))
@@ -87,12 +87,12 @@ struct AckWait {
     revision: u64,
     collections: Option<Arc<Semaphore>>,
     opened: Instant,
-    last: Option<SentAnswer>,
+    last: Option<SentResponse>,
     ended: bool,
 }
 
-struct SentAnswer {
-    answer: AcksResponse,
+struct SentResponse {
+    response: AcksResponse,
     sent_at: Instant,
 }
 
@@ -132,8 +132,8 @@ impl AckWait {
         self.monitor.cluster.raft.status().borrow().applied < self.revision
     }
 
-    fn log_answer(&self, answer: &AcksResponse) {
-        let message = if answer.complete {
+    fn log_response(&self, response: &AcksResponse) {
+        let message = if response.complete {
             "wait for acks is complete"
         } else {
             "acks are missing"
@@ -141,17 +141,17 @@ impl AckWait {
         debug!(
             services = ?self.services,
             revision = self.revision,
-            callers = answer.callers,
-            confirmed = answer.confirmed,
-            absent = answer.absent,
-            warnings = ?answer.warnings,
+            callers = response.callers,
+            confirmed = response.confirmed,
+            absent = response.absent,
+            warnings = ?response.warnings,
             waited_ms = self.opened.elapsed().as_millis(),
             "{message}"
         );
     }
 
     /// Collects acks until an answer is due: the first one, one that differs from the last, or one
-    /// after [`ANSWER_INTERVAL`]. `None` after a complete answer or an error.
+    /// after [`PROGRESS_INTERVAL`]. `None` after a complete answer or an error.
     async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
         if self.ended {
             return None;
@@ -159,13 +159,13 @@ impl AckWait {
 
         loop {
             // A replica that is cut off would never see the acks of callers that have left it.
-            if self.last.is_some() && self.monitor.callers.server_state.is_cut_off() {
+            if self.last.is_some() && self.monitor.callers.server_state.is_isolated() {
                 self.ended = true;
                 let reason = "the replica has no leader; use another one";
                 return Some(Err(Status::unavailable(reason)));
             }
 
-            let began = Instant::now();
+            let started = Instant::now();
             let was_behind = self.is_behind();
             let acks = self.collect();
             let Some(mut acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
@@ -175,35 +175,37 @@ impl AckWait {
             };
 
             let mut late_links = Vec::new();
-            if self.opened.elapsed() >= link::CONFIRMS_WITHIN {
-                late_links = acks.give_up_links();
+            if self.opened.elapsed() >= link::CONFIRM_TIMEOUT {
+                late_links = acks.drop_lagging_links();
             }
 
-            let all_confirmed = acks.laggards.is_empty() && !was_behind;
-            let pause = if all_confirmed {
-                ROUND_FOR_ABSENT_EVERY
+            let all_acked = acks.laggards.is_empty() && !was_behind;
+            let interval = if all_acked {
+                ABSENT_POLL_INTERVAL
             } else {
-                ROUND_EVERY
+                POLL_INTERVAL
             };
 
-            let mut answer = message(acks);
-            answer.warnings.extend(late_links);
+            let mut response = message(acks);
+            response.warnings.extend(late_links);
             let is_due = match &self.last {
                 None => true,
-                Some(last) => last.answer != answer || last.sent_at.elapsed() >= ANSWER_INTERVAL,
+                Some(last) => {
+                    last.response != response || last.sent_at.elapsed() >= PROGRESS_INTERVAL
+                }
             };
             if is_due {
-                self.log_answer(&answer);
-                self.ended = answer.complete;
-                self.last = Some(SentAnswer {
-                    answer: answer.clone(),
+                self.log_response(&response);
+                self.ended = response.complete;
+                self.last = Some(SentResponse {
+                    response: response.clone(),
                     sent_at: Instant::now(),
                 });
-                return Some(Ok(answer));
+                return Some(Ok(response));
             }
 
-            let pause = pause.max(self.opened.elapsed() / AGE_PER_ROUND);
-            sleep_until(began + pause).await;
+            let interval = interval.max(self.opened.elapsed() / POLL_BACKOFF_DIVISOR);
+            sleep_until(started + interval).await;
         }
     }
 }

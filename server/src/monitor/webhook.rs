@@ -23,7 +23,7 @@ use self::alarm_queue::AlarmQueue;
 use self::event::Event;
 use crate::monitor::Monitor;
 use crate::monitor::webhook::http_request::Sender;
-use crate::tasks::{joined, ticks};
+use crate::tasks::{propagate_panic, ticks};
 use crate::wall_clock;
 
 const TICK: Duration = Duration::from_millis(500);
@@ -32,8 +32,8 @@ const TICK: Duration = Duration::from_millis(500);
 const AGE_MS_MAX: u64 = 3_600_000;
 
 /// Bounds of the pause after a failed attempt. It doubles each time.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The deliveries of one term. Dropping it ends them.
 #[derive(Default)]
@@ -58,9 +58,8 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
     loop {
         ticks.tick().await;
         while let Ok(change) = changes.try_recv() {
-            let has_all_requests =
-                has_all_requests(&monitor.cluster.raft.registry(), &change.alarm);
-            deliveries.alarms.push(change, has_all_requests);
+            let has_all_traffic = has_all_traffic(&monitor.cluster.raft.registry(), &change.alarm);
+            deliveries.alarms.push(change, has_all_traffic);
         }
         for event in deliveries.next_events(monitor) {
             deliveries.busy.insert(event.subject.clone());
@@ -72,7 +71,7 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
 }
 
 /// Whether the group of an alarm is the only one with weight.
-fn has_all_requests(registry: &Registry, alarm: &Alarm) -> bool {
+fn has_all_traffic(registry: &Registry, alarm: &Alarm) -> bool {
     let service = alarm
         .service
         .parse()
@@ -85,7 +84,7 @@ fn has_all_requests(registry: &Registry, alarm: &Alarm) -> bool {
 impl Deliveries {
     /// The oldest event of each subject that has no delivery running.
     fn next_events(&mut self, monitor: &Monitor) -> Vec<Event> {
-        while let Some(subject) = self.tasks.try_join_next().and_then(joined) {
+        while let Some(subject) = self.tasks.try_join_next().and_then(propagate_panic) {
             self.busy.remove(&subject);
         }
 
@@ -105,7 +104,7 @@ impl Deliveries {
                 .iter()
                 .find(|notification| now_ms < notification.at_ms + AGE_MS_MAX);
             if let Some(next) = next
-                && !self.busy.contains(&event::subject_of(rollout))
+                && !self.busy.contains(&event::rollout_subject(rollout))
             {
                 let cluster_id = monitor.cluster.raft.cluster_id();
                 events.push(Event::from_rollout(cluster_id, &registry, rollout, next));
@@ -120,22 +119,24 @@ async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> St
     let message = &event.message;
     let id = &message.id;
 
-    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     while let Err(error) = sender
         .send(monitor.cluster.raft.cluster_id(), message)
         .await
     {
-        let pause = backoff.next(&mut rand::rng());
-        let wait = error.retry_after().map_or(pause, |asked| asked.max(pause));
-        let left = (message.at_ms + AGE_MS_MAX).saturating_sub(wall_clock::now_ms());
-        if error.is_permanent() || left == 0 {
-            sender.record_loss(message, &error);
+        let delay = backoff.next(&mut rand::rng());
+        let wait = error
+            .retry_after()
+            .map_or(delay, |retry_after| retry_after.max(delay));
+        let remaining = (message.at_ms + AGE_MS_MAX).saturating_sub(wall_clock::now_ms());
+        if error.is_permanent() || remaining == 0 {
+            sender.record_drop(message, &error);
             warn!(id, %error, "the webhook has not taken this event, and it is not sent again");
             break;
         }
 
         warn!(id, %error, "the webhook failed: the event is sent again");
-        sleep(wait.min(Duration::from_millis(left))).await;
+        sleep(wait.min(Duration::from_millis(remaining))).await;
     }
 
     if let Some(confirmation) = event.confirmation
@@ -146,7 +147,7 @@ async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> St
             .await
     {
         debug!(id, %error, "the event is not confirmed, so it is sent again");
-        sleep(PAUSE_MAX).await;
+        sleep(BACKOFF_MAX).await;
     }
     event.subject
 }

@@ -17,7 +17,7 @@ pub(crate) mod memory_overload;
 pub(crate) mod methods;
 pub mod pressure_level;
 pub(crate) mod quota;
-pub(crate) mod refusal;
+pub(crate) mod rejection;
 mod request_body;
 pub(crate) mod request_metrics;
 pub(crate) mod respond;

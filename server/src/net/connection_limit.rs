@@ -90,7 +90,7 @@ impl ConnectionLimit {
             Some(permit) => Some(permit),
             None if self.handshakes.evict() => wait_for_evicted(&self.sockets).await,
             None => {
-                self.log_refusal(host);
+                self.log_rejection(host);
                 None
             }
         }
@@ -115,7 +115,7 @@ impl ConnectionLimit {
         let owner = Owner::Identity(client.identity().cloned());
         let permit = self.tenants.acquire_fair_share(owner).await;
         if permit.is_none() {
-            self.log_refusal(client.address.ip());
+            self.log_rejection(client.address.ip());
         }
         permit
     }
@@ -130,7 +130,7 @@ impl ConnectionLimit {
         Arc::clone(permits).try_acquire_owned().ok()
     }
 
-    fn log_refusal(&self, host: IpAddr) {
+    fn log_rejection(&self, host: IpAddr) {
         let mut warned_at = self.warned_at.lock();
         if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             *warned_at = Some(Instant::now());
@@ -186,8 +186,8 @@ mod tests {
         let _second = connect(&limit, 1).expect("a permit");
         assert!(connect(&limit, 2).is_none());
         limit.reserve_for_host(host(2));
-        let of_replica: Vec<_> = (0..100).map_while(|_| connect(&limit, 2)).collect();
-        assert_eq!(of_replica.len(), CONNECTIONS_PER_REPLICA_HOST);
+        let replica_permits: Vec<_> = (0..100).map_while(|_| connect(&limit, 2)).collect();
+        assert_eq!(replica_permits.len(), CONNECTIONS_PER_REPLICA_HOST);
         assert!(connect(&limit, 1).is_none());
         drop(first);
         assert!(connect(&limit, 1).is_some());

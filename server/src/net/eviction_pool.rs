@@ -30,7 +30,7 @@ pub(crate) enum Owner {
 #[derive(Debug)]
 pub(crate) struct Permit {
     owner: Owner,
-    number: u64,
+    id: u64,
     holders: Arc<Mutex<Holders>>,
     evicted: oneshot::Receiver<()>,
     _permit: OwnedSemaphorePermit,
@@ -38,7 +38,7 @@ pub(crate) struct Permit {
 
 #[derive(Debug, Default)]
 struct Holders {
-    next: u64,
+    next_id: u64,
     /// The holders of each owner, the oldest first. Dropping a sender evicts its holder.
     by_owner: HashMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>,
 }
@@ -86,14 +86,14 @@ impl EvictionPool {
 
         let (evict, evicted) = oneshot::channel();
         let mut holders = self.holders.lock();
-        let number = holders.next;
-        holders.next += 1;
+        let id = holders.next_id;
+        holders.next_id += 1;
         let owned = holders.by_owner.entry(owner.clone()).or_default();
-        owned.insert(number, evict);
+        owned.insert(id, evict);
 
         Some(Permit {
             owner,
-            number,
+            id,
             holders: Arc::clone(&self.holders),
             evicted,
             _permit: permit,
@@ -126,7 +126,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let by_owner = &mut self.holders.lock().by_owner;
         if let Some(owned) = by_owner.get_mut(&self.owner) {
-            owned.remove(&self.number);
+            owned.remove(&self.id);
             if owned.is_empty() {
                 by_owner.remove(&self.owner);
             }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     /// A pool that these hosts fill. Each task returns its index when it is evicted.
-    async fn filled_by(hosts: &[u8]) -> (EvictionPool, JoinSet<usize>) {
+    async fn full_pool(hosts: &[u8]) -> (EvictionPool, JoinSet<usize>) {
         let (pool, mut holders) = (EvictionPool::new(hosts.len()), JoinSet::new());
         for (index, last) in hosts.iter().enumerate() {
             let mut permit = pool.acquire(host(*last)).await.expect("free");
@@ -169,7 +169,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn owner_with_most_permits_loses_its_oldest() {
-        let (pool, mut holders) = filled_by(&[1, 2, 2, 3]).await;
+        let (pool, mut holders) = full_pool(&[1, 2, 2, 3]).await;
         let mut new = Vec::new();
         for (last, expected) in [(4, 1), (5, 0), (6, 2), (7, 3)] {
             new.push(pool.acquire(host(last)).await.expect("a permit"));
@@ -182,7 +182,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn owner_gets_no_more_than_a_fair_share_of_a_full_pool() {
-        let (pool, _holders) = filled_by(&[1, 1, 1]).await;
+        let (pool, _holders) = full_pool(&[1, 1, 1]).await;
         assert!(pool.acquire_fair_share(host(1)).await.is_none());
         let _first = pool.acquire_fair_share(host(2)).await.expect("a permit");
         assert!(pool.acquire_fair_share(host(2)).await.is_none());

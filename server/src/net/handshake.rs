@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::either::Either;
 use tracing::debug;
-use trimtab_tls::accept::{AcceptOptions, RefusedClient, ServerStream, accept, client_chain};
+use trimtab_tls::accept::{AcceptOptions, RejectedClient, ServerStream, accept, client_chain};
 
 use crate::audit::{Audit, ClientRequest};
 use crate::auth::client_connection::ClientConnection;
@@ -54,10 +54,10 @@ pub(super) async fn handshake(
         Err(error) => {
             debug!(%from, %error, "TLS handshake failed");
             // Only the refusal of a known identity gets a line in the audit file.
-            let refused = error.get_ref()?.downcast_ref::<RefusedClient>()?;
+            let rejected = error.get_ref()?.downcast_ref::<RejectedClient>()?;
             audit.request(|| ClientRequest {
-                identity: refused.identity.to_string(),
-                is_refused: true,
+                identity: rejected.identity.to_string(),
+                is_denied: true,
                 request: "connection".to_owned(),
                 service: None,
                 address: from,

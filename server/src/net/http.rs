@@ -32,7 +32,7 @@ pub(super) struct Http {
     pub(super) routes: Routes,
     pub(super) main_runtime: Handle,
     /// Cancelled when the port closes.
-    pub(super) ending: CancellationToken,
+    pub(super) draining: CancellationToken,
 }
 
 /// Spawns a task for each stream of a connection.
@@ -47,10 +47,10 @@ impl Http {
             if let Err(error) = raft_runtime::adopt(&mut socket) {
                 return warn!(%error, "cannot serve the connection of a replica");
             }
-            routes = raft_runtime::answer_elsewhere(routes, self.main_runtime.clone());
+            routes = raft_runtime::offload_non_raft(routes, self.main_runtime.clone());
         }
 
-        let socket = TokioIo::new(Socket::new(socket, connection.admission.refusals.clone()));
+        let socket = TokioIo::new(Socket::new(socket, connection.admission.rejections.clone()));
         let (protocols, streams_max) = match self.port {
             Port::Main => (Protocols::Both, Some(STREAMS_MAX)),
             Port::Xds => (Protocols::Grpc, Some(XDS_STREAMS_MAX)),
@@ -87,9 +87,9 @@ impl Http {
 
         let mut served = pin!(served);
         tokio::select! {
-            ended = served.as_mut() => return log_error(ended),
-            () = connection.client.leaving.cancelled() => {}
-            () = self.ending.cancelled() => {}
+            result = served.as_mut() => return log_error(result),
+            () = connection.client.shutdown.cancelled() => {}
+            () = self.draining.cancelled() => {}
         }
 
         // The client opens another connection for new requests. Those in progress are answered.
@@ -115,8 +115,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
     }
 }
 
-fn log_error(ended: hyper::Result<()>) {
-    if let Err(error) = ended {
+fn log_error(result: hyper::Result<()>) {
+    if let Err(error) = result {
         debug!(%error, "a connection has failed");
     }
 }

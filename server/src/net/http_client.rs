@@ -21,19 +21,19 @@ pub(crate) async fn send(request: Request<String>) -> Result<Response<Incoming>,
             HttpsConnectorBuilder::new().with_provider_and_native_roots(default_provider())
         })
         .await
-        .map_err(with_causes)?
-        .map_err(with_causes)?;
+        .map_err(error_chain)?
+        .map_err(error_chain)?;
         client
             .build(tls.https_only().enable_http1().build())
             .request(request)
     } else {
         client.build_http().request(request)
     };
-    response.await.map_err(with_causes)
+    response.await.map_err(error_chain)
 }
 
 /// The messages of an error and of its causes.
-pub(crate) fn with_causes(error: impl Error) -> String {
+pub(crate) fn error_chain(error: impl Error) -> String {
     let causes = iter::successors(Some(&error as &dyn Error), |&error| error.source());
     causes
         .map(ToString::to_string)

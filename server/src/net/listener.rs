@@ -21,13 +21,13 @@ use crate::auth::open_connections::{Entry, OpenConnections};
 use crate::auth::tls_settings::TlsSettings;
 use crate::net::admission::connection::Admission;
 use crate::net::admission::limits::{PING_INTERVAL, TCP_KEEPALIVE_TIME};
-use crate::net::admission::refusal::Close;
+use crate::net::admission::rejection::CloseReason;
 use crate::net::connection_limit::ConnectionLimit;
-use crate::net::cut_off_slow_clients;
 use crate::net::eviction_pool::Permit;
 use crate::net::handshake::handshake;
 use crate::net::http::Http;
 use crate::net::port::Port;
+use crate::net::slow_clients;
 
 /// What all ports of a replica share. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -71,8 +71,8 @@ impl Acceptor {
         closing: CancellationToken,
     ) {
         // The connections also end when this future is dropped.
-        let ending = closing.child_token();
-        let _end = ending.clone().drop_guard();
+        let draining = closing.child_token();
+        let _end = draining.clone().drop_guard();
 
         let listener = Arc::new(Listener {
             acceptor: self,
@@ -80,7 +80,7 @@ impl Acceptor {
                 port,
                 routes: routes.prepare(),
                 main_runtime: Handle::current(),
-                ending,
+                draining,
             },
             raft_runtime,
             tasks: TaskTracker::new(),
@@ -107,7 +107,7 @@ impl Listener {
             // example when the process has no free file descriptor.
             let (socket, from) = axum::serve::Listener::accept(sockets).await;
             let Some(permits) = self.acquire(from).await else {
-                self.count(Close::Limit);
+                self.count(CloseReason::Limit);
                 continue;
             };
 
@@ -121,7 +121,8 @@ impl Listener {
             let listener = Arc::clone(self);
             self.tasks.spawn(async move {
                 let opening = listener.open(socket, from, permits);
-                if let Some(Err(close)) = listener.http.ending.run_until_cancelled(opening).await {
+                if let Some(Err(close)) = listener.http.draining.run_until_cancelled(opening).await
+                {
                     listener.count(close);
                 }
             });
@@ -171,7 +172,7 @@ impl Listener {
         socket: TcpStream,
         from: SocketAddr,
         mut permits: Permits,
-    ) -> Result<(), Close> {
+    ) -> Result<(), CloseReason> {
         let acceptor = &self.acceptor;
         let port = self.http.port;
 
@@ -192,7 +193,7 @@ impl Listener {
             }
         } else if entry.client.is_tenant() {
             let permit = acceptor.limit.acquire_tenant(&entry.client).await;
-            permits.evictable = Some(permit.ok_or(Close::Limit)?);
+            permits.evictable = Some(permit.ok_or(CloseReason::Limit)?);
         }
 
         let runtime = if entry.client.is_replica() {
@@ -213,17 +214,17 @@ impl Listener {
         from: SocketAddr,
         tls: &TlsSettings,
         permits: &mut Permits,
-    ) -> Result<(ServerStream, Entry), Close> {
+    ) -> Result<(ServerStream, Entry), CloseReason> {
         let acceptor = &self.acceptor;
         let port = self.http.port;
 
         let before = tls.credentials.current();
         let (socket, client) = tokio::select! {
             biased;
-            () = evicted(&mut permits.handshake) => return Err(Close::HandshakeEvicted),
-            () = evicted(&mut permits.evictable) => return Err(Close::Evicted),
+            () = evicted(&mut permits.handshake) => return Err(CloseReason::HandshakeEvicted),
+            () = evicted(&mut permits.evictable) => return Err(CloseReason::Evicted),
             done = handshake(socket, from, port, tls, &acceptor.audit) => {
-                done.ok_or(Close::HandshakeFailed)?
+                done.ok_or(CloseReason::HandshakeFailed)?
             }
         };
         permits.handshake = None;
@@ -235,7 +236,7 @@ impl Listener {
         let after = tls.credentials.current();
         let is_trusted = Arc::ptr_eq(&before, &after) || entry.client.is_accepted_by(&after);
         if !is_trusted || entry.client.is_revoked(&tls.credentials) {
-            return Err(Close::Certificate);
+            return Err(CloseReason::Certificate);
         }
 
         Ok((socket, entry))
@@ -252,19 +253,19 @@ impl Listener {
         let connection = self.acceptor.admission.connect(Arc::clone(&entry.client));
         let close = tokio::select! {
             () = self.http.serve(socket, &connection) => return,
-            () = entry.closed() => Close::Certificate,
-            () = evicted(&mut permits.evictable) => Close::Evicted,
-            () = cut_off_slow_clients::must_be_cut_off(&connection) => Close::Slow,
+            () = entry.closed() => CloseReason::Certificate,
+            () = evicted(&mut permits.evictable) => CloseReason::Evicted,
+            () = slow_clients::wait_until_too_slow(&connection) => CloseReason::Slow,
         };
 
-        if close != Close::Certificate {
+        if close != CloseReason::Certificate {
             connection.record_lost_callers();
         }
         self.count(close);
     }
 
-    fn count(&self, close: Close) {
-        self.acceptor.admission.refusals.count_close(close);
+    fn count(&self, close: CloseReason) {
+        self.acceptor.admission.rejections.count_close(close);
     }
 }
 

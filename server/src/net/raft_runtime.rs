@@ -34,8 +34,8 @@ pub(super) fn adopt(socket: &mut ServerStream) -> io::Result<()> {
 }
 
 /// Returns routes that run all requests except Raft messages on `runtime`, as they may take long.
-pub(super) fn answer_elsewhere(routes: Routes, runtime: Handle) -> Routes {
-    let answer = service_fn(move |request: Request<axum::body::Body>| {
+pub(super) fn offload_non_raft(routes: Routes, runtime: Handle) -> Routes {
+    let respond = service_fn(move |request: Request<axum::body::Body>| {
         let peer_method = request.uri().path().strip_prefix(PEER_PATH);
         let is_raft = peer_method == Some("Raft");
         let is_unary = peer_method.is_some();
@@ -46,20 +46,20 @@ pub(super) fn answer_elsewhere(routes: Routes, runtime: Handle) -> Routes {
             if is_raft {
                 response.await
             } else {
-                answer_on(&runtime, response, is_unary).await
+                respond_on(&runtime, response, is_unary).await
             }
         }
     });
-    Routes::from(Router::new().fallback_service(answer))
+    Routes::from(Router::new().fallback_service(respond))
 }
 
 /// Runs a request on another runtime. A unary response is also encoded there.
-async fn answer_on(
+async fn respond_on(
     runtime: &Handle,
     response: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     is_unary: bool,
 ) -> Result<Response<Body>, Infallible> {
-    let answer = async move {
+    let respond = async move {
         let (head, body) = response.await?.into_parts();
         let body = if is_unary {
             match body.collect().await {
@@ -72,6 +72,6 @@ async fn answer_on(
         Ok(Response::from_parts(head, body))
     };
 
-    let answered = AbortOnDropHandle::new(runtime.spawn(answer.in_current_span())).await;
-    answered.unwrap_or_else(|error| Ok(Status::internal(error.to_string()).into_http()))
+    let result = AbortOnDropHandle::new(runtime.spawn(respond.in_current_span())).await;
+    result.unwrap_or_else(|error| Ok(Status::internal(error.to_string()).into_http()))
 }

@@ -16,9 +16,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use self::opening::{Opening, Progress};
-use crate::net::admission::limits::{FIRST_REQUEST_TIMEOUT, GREETING_TIMEOUT};
-use crate::net::admission::refusal::{Close, Refusals};
-use crate::net::cut_off_slow_clients::UnresponsiveTimeout;
+use crate::net::admission::limits::{FIRST_REQUEST_TIMEOUT, PREFACE_TIMEOUT};
+use crate::net::admission::rejection::{CloseReason, RejectionMetrics};
+use crate::net::slow_clients::UnresponsiveTimeout;
 
 mod opening;
 
@@ -35,7 +35,7 @@ pub(super) struct Socket<S> {
     /// The time at which the connection is closed, unless a request comes.
     deadline: Pin<Box<Sleep>>,
     unresponsive: UnresponsiveTimeout,
-    refusals: Refusals,
+    rejections: RejectionMetrics,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,23 +51,23 @@ enum Flush {
 impl<S> Drop for Socket<S> {
     fn drop(&mut self) {
         if self.opening.is_some() && self.deadline.is_elapsed() {
-            self.refusals.count_close(Close::NoRequest);
+            self.rejections.count_close(CloseReason::NoRequest);
         } else if self.unresponsive.has_expired() {
-            self.refusals.count_close(Close::Unresponsive);
+            self.rejections.count_close(CloseReason::Unresponsive);
         }
     }
 }
 
 impl<S> Socket<S> {
-    pub(super) fn new(socket: S, refusals: Refusals) -> Self {
+    pub(super) fn new(socket: S, rejections: RejectionMetrics) -> Self {
         Self {
             socket,
             flush: Flush::Idle,
             opening: Some(Opening::default()),
             accepted: Instant::now(),
-            deadline: Box::pin(sleep(GREETING_TIMEOUT)),
+            deadline: Box::pin(sleep(PREFACE_TIMEOUT)),
             unresponsive: UnresponsiveTimeout::new(),
-            refusals,
+            rejections,
         }
     }
 
@@ -199,39 +199,39 @@ mod tests {
     use crate::net::admission::limits::UNRESPONSIVE_TIMEOUT;
 
     fn connection<S>(socket: S) -> Socket<S> {
-        Socket::new(socket, Refusals::default())
+        Socket::new(socket, RejectionMetrics::default())
     }
 
     #[derive(Default)]
-    struct Woken(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Woken {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// The time after which a connection is closed if the client sends `sent` and then nothing.
-    async fn ends_after(sent: &[u8]) -> Duration {
-        let (ours, mut theirs) = duplex(64);
-        let mut ours = connection(ours);
-        let began = Instant::now();
-        theirs.write_all(sent).await.expect("sent");
-        let ended = ours.read_to_end(&mut Vec::new()).await;
+    async fn time_until_closed(sent: &[u8]) -> Duration {
+        let (server, mut client) = duplex(64);
+        let mut server = connection(server);
+        let started = Instant::now();
+        client.write_all(sent).await.expect("sent");
+        let ended = server.read_to_end(&mut Vec::new()).await;
         assert_eq!(ended.expect_err("too late").kind(), io::ErrorKind::TimedOut);
-        began.elapsed()
+        started.elapsed()
     }
 
     #[tokio::test(start_paused = true)]
     async fn connection_without_request_ends_later_when_it_speaks_http2() {
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
         for (sent, limit) in [
-            (&b""[..], GREETING_TIMEOUT),
-            (&preface[..10], GREETING_TIMEOUT),
-            (b"GET / HTTP/1.1\r\n", GREETING_TIMEOUT),
+            (&b""[..], PREFACE_TIMEOUT),
+            (&preface[..10], PREFACE_TIMEOUT),
+            (b"GET / HTTP/1.1\r\n", PREFACE_TIMEOUT),
             (preface, FIRST_REQUEST_TIMEOUT),
         ] {
-            let ended = ends_after(sent).await;
+            let ended = time_until_closed(sent).await;
             assert!(
                 ended >= limit && ended < limit + Duration::from_secs(1),
                 "{ended:?}"
@@ -241,12 +241,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connection_ends_when_its_socket_takes_no_bytes_for_long() {
-        let (ours, mut theirs) = duplex(64);
-        let mut ours = connection(ours);
+        let (server, mut client) = duplex(64);
+        let mut server = connection(server);
         let started = Instant::now();
-        let write = tokio::spawn(async move { ours.write_all(&[0; 256]).await });
+        let write = tokio::spawn(async move { server.write_all(&[0; 256]).await });
         sleep(UNRESPONSIVE_TIMEOUT / 2).await;
-        theirs.read_exact(&mut [0; 32]).await.expect("read");
+        client.read_exact(&mut [0; 32]).await.expect("read");
         let ended = write.await.expect("no panic").expect_err("it is full");
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
         let expected = UNRESPONSIVE_TIMEOUT * 3 / 2;
@@ -256,12 +256,12 @@ mod tests {
 
     #[tokio::test]
     async fn first_write_is_flushed_after_other_tasks_ran() {
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut context = Context::from_waker(&waker);
-        let (ours, _theirs) = duplex(64);
-        let mut ours = connection(ours);
-        let mut write = |bytes: &[u8]| Pin::new(&mut ours).poll_write(&mut context, bytes);
+        let (server, _client) = duplex(64);
+        let mut server = connection(server);
+        let mut write = |bytes: &[u8]| Pin::new(&mut server).poll_write(&mut context, bytes);
         assert!(write(b"one").is_pending());
         assert_eq!(woken.0.load(Ordering::Relaxed), 1);
         // The second call writes, also the data that came meanwhile.
@@ -271,22 +271,22 @@ mod tests {
 
     #[tokio::test]
     async fn written_bytes_are_sent_in_order() {
-        let (ours, mut theirs) = duplex(64);
-        let mut ours = connection(ours);
+        let (server, mut client) = duplex(64);
+        let mut server = connection(server);
         for word in ["one", "two"] {
-            ours.write_all(word.as_bytes()).await.expect("written");
-            ours.flush().await.expect("flushed");
+            server.write_all(word.as_bytes()).await.expect("written");
+            server.flush().await.expect("flushed");
             let mut read = [0; 3];
-            theirs.read_exact(&mut read).await.expect("read");
+            client.read_exact(&mut read).await.expect("read");
             assert_eq!(read, word.as_bytes());
             let mut nothing = [0; 1];
             let mut nothing = ReadBuf::new(&mut nothing);
             let read = poll_fn(|context| {
-                let read = Pin::new(&mut ours).poll_read(context, &mut nothing);
+                let read = Pin::new(&mut server).poll_read(context, &mut nothing);
                 Poll::Ready(read.is_pending())
             });
             assert!(read.await);
-            assert_eq!(ours.flush, Flush::Idle);
+            assert_eq!(server.flush, Flush::Idle);
         }
     }
 }

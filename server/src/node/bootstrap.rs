@@ -34,18 +34,18 @@ pub mod marker_files;
 pub(crate) mod older_cluster;
 mod server;
 
-use decide::{Decision, NewReplica, decide_join, decide_new_cluster, members_of};
+use decide::{Decision, NewReplica, decide_join, decide_new_cluster, member_addresses};
 use error::BootstrapError;
 use marker_files::MarkerFiles;
 use server::BootstrapServer;
 
 /// Time between two rounds of `Identify` requests.
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a replica that creates a cluster alone waits for members of its former cluster. A
 /// leader sends heartbeats every 100 ms and reconnects after 500 ms. Without a leader, a member
 /// asks for votes at least once a second.
-const LISTEN_TIME: Duration = Duration::from_millis(1_200);
+const FORMER_CLUSTER_WAIT: Duration = Duration::from_millis(1_200);
 
 /// A replica that is a member of a cluster.
 #[derive(Debug)]
@@ -91,18 +91,18 @@ pub async fn bootstrap(
     let listen_for = if is_new_address {
         Duration::ZERO
     } else {
-        LISTEN_TIME
+        FORMER_CLUSTER_WAIT
     };
     let decision = decide(&listener, acceptor, markers, &replica, listen_for, initial).await?;
 
-    let is_new_cluster = matches!(decision, Decision::Found(_));
+    let is_new_cluster = matches!(decision, Decision::Create(_));
     match decision {
-        Decision::Found(founders) => {
-            start::found(storage, &founders)?;
+        Decision::Create(initial_members) => {
+            start::bootstrap(storage, &initial_members)?;
             // An older cluster may still know this address. The marker allows the replica to give
             // up the new cluster if a member of the older one contacts it.
-            if founders.len() == 1 && !is_new_address {
-                markers.write_new(cluster_id(&founders))?;
+            if initial_members.len() == 1 && !is_new_address {
+                markers.write_new(cluster_id(&initial_members))?;
             }
         }
         Decision::Join(cluster_id) => start::join(storage, cluster_id)?,
@@ -142,12 +142,12 @@ async fn decide(
 
     loop {
         let listener_copy = TcpListener::from_std(listener.try_clone()?)?;
-        let answer = identify_response(replica, &initial);
-        let server = BootstrapServer::open(listener_copy, acceptor, answer);
-        let decision = ask_until_decided(replica, &initial, &server, acceptor).await;
+        let response = identify_response(replica, &initial);
+        let server = BootstrapServer::open(listener_copy, acceptor, response);
+        let decision = poll_until_decided(replica, &initial, &server, acceptor).await;
         let contact = match &decision {
-            Ok(Decision::Found(founders)) => {
-                wait_for_former_cluster(&server, founders, listen_for).await
+            Ok(Decision::Create(initial_members)) => {
+                wait_for_former_cluster(&server, initial_members, listen_for).await
             }
             _ => None,
         };
@@ -167,7 +167,7 @@ async fn decide(
             member.cluster_id,
             rejoin.display()
         );
-        let members = ask_for_members(&member, replica).await;
+        let members = fetch_members(&member, replica).await;
         markers.write_rejoin(&members)?;
         initial = InitialCluster::Join(members);
     }
@@ -177,25 +177,35 @@ async fn decide(
 /// `listen_for` for one.
 async fn wait_for_former_cluster(
     server: &BootstrapServer,
-    founders: &BTreeMap<u64, Member>,
+    initial_members: &BTreeMap<u64, Member>,
     listen_for: Duration,
 ) -> Option<OtherMember> {
-    let is_sole = founders.len() == 1;
-    let wait = if is_sole { listen_for } else { Duration::ZERO };
+    let is_only_member = initial_members.len() == 1;
+    let wait = if is_only_member {
+        listen_for
+    } else {
+        Duration::ZERO
+    };
     server.set_waiting_for("members that may know it");
-    let member = server.contacted(cluster_id(founders), wait).await?;
+    let member = server
+        .wait_for_contact(cluster_id(initial_members), wait)
+        .await?;
 
     // Messages from another founder are ignored. That founder has just answered that it is in no
     // other cluster, so its messages are from before it lost its data.
-    let is_founder = founders
+    let is_initial_member = initial_members
         .get(&member.id)
-        .is_some_and(|founder| founder.address == member.address);
-    if is_founder { None } else { Some(member) }
+        .is_some_and(|initial_member| initial_member.address == member.address);
+    if is_initial_member {
+        None
+    } else {
+        Some(member)
+    }
 }
 
 /// The addresses of a member's cluster: its own, and those of the other voters if it returns them.
-async fn ask_for_members(member: &OtherMember, replica: &NewReplica) -> Vec<String> {
-    let answer = identify_at(
+async fn fetch_members(member: &OtherMember, replica: &NewReplica) -> Vec<String> {
+    let response = identify_at(
         &replica.dialer,
         &member.address,
         member.id,
@@ -203,8 +213,8 @@ async fn ask_for_members(member: &OtherMember, replica: &NewReplica) -> Vec<Stri
         replica.disk_id,
     )
     .await;
-    let voters = answer.map(|answer| answer.voters).unwrap_or_default();
-    members_of(member, voters)
+    let voters = response.map(|response| response.voters).unwrap_or_default();
+    member_addresses(member, voters)
 }
 
 fn identify_response(replica: &NewReplica, initial: &InitialCluster) -> IdentifyResponse {
@@ -212,8 +222,8 @@ fn identify_response(replica: &NewReplica, initial: &InitialCluster) -> Identify
         replica_id: replica.id,
         disk_id: replica.disk_id,
         address: replica.address.clone(),
-        founders: match initial {
-            InitialCluster::New(founders) => founders.keys().copied().collect(),
+        initial_members: match initial {
+            InitialCluster::New(initial_members) => initial_members.keys().copied().collect(),
             InitialCluster::Join(_) => Vec::new(),
         },
         cluster_version: SUPPORTED,
@@ -221,28 +231,28 @@ fn identify_response(replica: &NewReplica, initial: &InitialCluster) -> Identify
     }
 }
 
-async fn ask_until_decided(
+async fn poll_until_decided(
     replica: &NewReplica,
     initial: &InitialCluster,
     server: &BootstrapServer,
     acceptor: &Acceptor,
 ) -> Result<Decision, BootstrapError> {
-    let ask = async |id, address: &str| {
+    let identify = async |id, address: &str| {
         let request = identify_at(&replica.dialer, address, id, replica.id, replica.disk_id);
-        let (answer, ()) = join(request, acceptor.limit.reserve_for_address(address)).await;
-        answer.map_err(|error| error.to_string())
+        let (response, ()) = join(request, acceptor.limit.reserve_for_address(address)).await;
+        response.map_err(|error| error.to_string())
     };
 
     loop {
         let decision = match initial {
-            InitialCluster::New(founders) => {
-                let others = founders.iter().filter(|(id, _)| **id != replica.id);
-                let requests = others.map(|(id, at)| async move { (*id, ask(*id, at).await) });
-                let answers = join_all(requests).await.into_iter().collect();
-                decide_new_cluster(replica, founders, &answers)?
+            InitialCluster::New(initial_members) => {
+                let others = initial_members.iter().filter(|(id, _)| **id != replica.id);
+                let requests = others.map(|(id, at)| async move { (*id, identify(*id, at).await) });
+                let responses = join_all(requests).await.into_iter().collect();
+                decide_new_cluster(replica, initial_members, &responses)?
             }
             InitialCluster::Join(members) => {
-                let requests = members.iter().map(|at| ask(0, at));
+                let requests = members.iter().map(|at| identify(0, at));
                 decide_join(replica, &join_all(requests).await)?
             }
         };
@@ -251,16 +261,16 @@ async fn ask_until_decided(
         // create another cluster. So a replica that waits for admission leaves them out. This holds
         // for one round only: if all replicas lose their data one after another, they must still be
         // able to create a new cluster.
-        let mut answer = identify_response(replica, initial);
+        let mut response = identify_response(replica, initial);
         let waiting_for = match decision {
             Decision::Wait(waiting_for) => waiting_for,
             Decision::WaitForAdmission(waiting_for) => {
-                answer.founders.clear();
+                response.initial_members.clear();
                 waiting_for
             }
-            Decision::Join(_) | Decision::Found(_) => return Ok(decision),
+            Decision::Join(_) | Decision::Create(_) => return Ok(decision),
         };
-        server.set_answer(answer);
+        server.set_response(response);
         if server.set_waiting_for(&waiting_for) {
             tracing::info!(
                 replica = replica.id,
@@ -268,6 +278,6 @@ async fn ask_until_decided(
             );
         }
 
-        sleep(ASK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -40,7 +40,7 @@ pub(super) struct EventDispatcher {
 
 impl EventDispatcher {
     /// Closes the connections of revoked identities, and refuses new ones.
-    fn refuse_revoked(&self, registry: &Registry) {
+    fn apply_revocations(&self, registry: &Registry) {
         let Some(tls) = &self.tls else { return };
         tls.set_revoked(registry.revoked().keys().map(Identity::as_str));
         self.connections
@@ -135,7 +135,7 @@ impl ApplyListener for EventDispatcher {
         let changes_cluster = |event: &Event| matches!(event, Event::ClusterChanged(_));
         if events.iter().any(changes_cluster) {
             self.callers.views.publish_namespaces(registry);
-            self.refuse_revoked(registry);
+            self.apply_revocations(registry);
         }
 
         self.instances.lessor.lock().on_applied(events);
@@ -168,7 +168,7 @@ impl ApplyListener for EventDispatcher {
     }
 
     fn restored(&mut self, registry: &Registry) {
-        self.refuse_revoked(registry);
+        self.apply_revocations(registry);
         self.audit.restored(registry);
         self.instances.lessor.lock().restored(registry);
         self.instances.keepalives.restored(registry);

@@ -14,7 +14,7 @@ use crate::api::http::metrics::Metrics;
 use crate::api::http::routes;
 use crate::api::http::server::HttpServer;
 use crate::api::methods;
-use crate::api::{Parts, main_port};
+use crate::api::{Components, main_port};
 use crate::config::Config;
 use crate::net::addresses::Listeners;
 use crate::net::listener::Acceptor;
@@ -34,14 +34,14 @@ impl Ports {
     /// Opens the HTTP port before the cluster exists, because a supervisor stops a process that
     /// does not answer its probe. The xDS port is only reserved.
     pub(super) fn open(
-        wanted: Listeners,
+        listeners: Listeners,
         acceptor: &Acceptor,
         stop: &CancellationToken,
     ) -> Result<Ports, NodeError> {
         Ok(Ports {
             acceptor: acceptor.clone(),
-            xds: bind(wanted.xds, XdsServer::bind)?,
-            http: bind(wanted.http, |address| {
+            xds: bind(listeners.xds, XdsServer::bind)?,
+            http: bind(listeners.http, |address| {
                 HttpServer::start(address, acceptor.clone(), stop.clone())
             })?,
             dns: None,
@@ -76,36 +76,48 @@ impl Ports {
     pub(super) fn serve(
         self,
         tasks: &Supervisor,
-        parts: &Parts,
+        components: &Components,
         main: TcpListener,
         config: &Config,
         closing: CancellationToken,
     ) -> JoinHandle<()> {
         if let Some(xds) = self.xds {
-            tasks.self_stopping("xds", xds.run(self.acceptor.clone(), parts.clone()));
+            tasks.self_stopping("xds", xds.run(self.acceptor.clone(), components.clone()));
         }
         if let Some(dns) = self.dns {
             tasks.self_stopping(
                 "dns",
-                dns.serve(parts.clone(), parts.net.admission.refusals.clone()),
+                dns.serve(
+                    components.clone(),
+                    components.net.admission.rejections.clone(),
+                ),
             );
         }
         if let Some(eureka) = self.eureka {
-            tasks.self_stopping("eureka", eureka.run(self.acceptor.clone(), parts.clone()));
+            tasks.self_stopping(
+                "eureka",
+                eureka.run(self.acceptor.clone(), components.clone()),
+            );
         }
 
         let api = routes::api(
             methods::http_routes(),
-            parts.clone(),
+            components.clone(),
             config.console.clone(),
         );
         if let Some(http) = self.http {
             let metrics = Metrics {
-                parts: parts.clone(),
+                components: components.clone(),
                 dropped_log_lines: config.dropped_log_lines.clone(),
             };
             let mut hosts = config.http_hosts.clone();
-            let advertised = parts.cluster.peers.local().contact.address.rsplit_once(':');
+            let advertised = components
+                .cluster
+                .peers
+                .local()
+                .contact
+                .address
+                .rsplit_once(':');
             hosts.extend(advertised.map(|(host, _)| host.to_owned()));
             tasks.self_stopping(
                 "http",
@@ -116,11 +128,11 @@ impl Ports {
         let server = main_port::serve(
             main,
             self.acceptor,
-            parts.clone(),
-            routes::main_port(api, methods::paths_of_http_port()),
+            components.clone(),
+            routes::main_port(api, methods::http_port_paths()),
             closing,
         );
-        tokio::spawn(tasks.stop_at_panic("main-port", Box::pin(server)))
+        tokio::spawn(tasks.stop_on_panic("main-port", Box::pin(server)))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::operations::Operations;
 use crate::operations::scrape::Endpoint;
 
 /// The time between the two scrapes, and the limit of each. A client gives an attempt only 2.5 s.
-const OBSERVED_FOR: Duration = Duration::from_secs(1);
+const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 
 impl Operations {
     /// Returns a warning if an endpoint cannot be read, or has served a few calls.
@@ -29,7 +29,7 @@ impl Operations {
     ) -> Result<Option<String>, String> {
         let registry = self.cluster.raft.registry();
         let service = &view.service;
-        let newest = registry.rollouts().of_service(service).next();
+        let newest = registry.rollouts().for_service(service).next();
         if newest.is_some_and(|rollout| rollout.plan.allow_bypass) {
             return Ok(None);
         }
@@ -43,7 +43,12 @@ impl Operations {
             })
             .take(INSTANCES_MAX)
             .collect();
-        let results = join_all(instances.iter().map(|instance| self.served_now(instance))).await;
+        let results = join_all(
+            instances
+                .iter()
+                .map(|instance| self.sample_requests(instance)),
+        )
+        .await;
 
         let mut requests = Table::default();
         let mut seconds = 0.0;
@@ -52,7 +57,7 @@ impl Operations {
             match result {
                 Ok(served) => {
                     requests.merge(&served);
-                    seconds += OBSERVED_FOR.as_secs_f64();
+                    seconds += SAMPLE_WINDOW.as_secs_f64();
                 }
                 Err(reason) => {
                     warning = Some(format!(
@@ -65,7 +70,7 @@ impl Operations {
 
         if probes::unexplained(&requests, seconds) > 0.0 {
             return Err(format!(
-                "group {group} of service {service} has served {} calls in {OBSERVED_FOR:?}, by its own \
+                "group {group} of service {service} has served {} calls in {SAMPLE_WINDOW:?}, by its own \
                  metrics: {}. Find the callers that ignore the weights, or keep old connections",
                 requests.requests(),
                 probes::busiest(&requests),
@@ -82,10 +87,10 @@ impl Operations {
     }
 
     /// The calls that an instance serves between two scrapes.
-    async fn served_now(&self, instance: &Instance) -> Result<Table, String> {
+    async fn sample_requests(&self, instance: &Instance) -> Result<Table, String> {
         let scrape = async || {
             self.scraper
-                .on_request(instance, &[], OBSERVED_FOR)
+                .scrape_on_demand(instance, &[], SAMPLE_WINDOW)
                 .await
                 .map_err(|error| error.to_string())
         };
@@ -94,7 +99,7 @@ impl Operations {
         let first = scrape().await?;
         first.served.ok_or("they have no known series of calls")?;
 
-        sleep_until(started + OBSERVED_FOR).await;
+        sleep_until(started + SAMPLE_WINDOW).await;
         let second = scrape().await?;
         let growth = second.since(&first).ok_or("its counters have fallen")?;
         Ok(growth.requests)

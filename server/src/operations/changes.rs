@@ -14,22 +14,22 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::command::{Command, Shift, Teardown};
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::outcome::{Effect, Outcome, Routed};
+use trimtab_registry::outcome::{Effect, Outcome, RouteUpdate};
 use trimtab_registry::rejection::Invalid;
 
 use crate::advice;
 use crate::convert;
-use crate::errors::{from_invalid, unexpected_outcome, unless_forced};
+use crate::errors::{forceable_rejection, from_invalid, unexpected_outcome};
 use crate::monitor::unsupported_settings;
 use crate::operations::Operations;
 use crate::operations::error_rate_guard;
 use crate::operations::principal::Principal;
 use crate::operations::teardown_guard::{IDLE_FOR_DEFAULT, InUse, TeardownCheck};
-use crate::raft::transport::query::ASK_TIMEOUT;
+use crate::raft::transport::query::QUERY_TIMEOUT;
 use crate::wall_clock;
 
 /// How long a shift waits for the load reported to other replicas.
-const LOADS_WITHIN: Duration = Duration::from_millis(500);
+const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Operations {
     /// Changes routes. Refuses to give more calls to a release that is clearly worse.
@@ -51,7 +51,7 @@ impl Operations {
             );
         }
 
-        let (failures, mut notes) = self.find_failures(&client, &command).await?;
+        let (failures, mut notes) = self.check_error_rates(&client, &command).await?;
         debug!(objection = failures.as_deref(), "error rate guard checked");
         for shift in &command.shifts {
             notes.extend(self.instances.imported.lock().warning(&shift.service));
@@ -59,11 +59,11 @@ impl Operations {
         if let Some(failures) = &failures
             && !command.change.force
         {
-            return Err(unless_forced(Reason::Rejected, failures.clone()));
+            return Err(forceable_rejection(Reason::Rejected, failures.clone()));
         }
 
         let outcome = self
-            .decide_for(&client, Command::Shift(command), dry_run)
+            .execute_as(&client, Command::Shift(command), dry_run)
             .await?;
         let Outcome::Shifted(outcome) = outcome else {
             return Err(unexpected_outcome(&outcome));
@@ -74,7 +74,7 @@ impl Operations {
             // No route has changed, so there is nothing to warn about.
             notes.clear();
         }
-        let unsupported = self.find_unsupported(&outcome).await;
+        let unsupported = self.unsupported_setting_warnings(&outcome).await;
         let guard_warnings = failures.into_iter().chain(notes).chain(unsupported);
         Ok(ShiftResponse {
             revision,
@@ -103,7 +103,7 @@ impl Operations {
         let status = self.monitor.last_status();
 
         let outcome = self
-            .decide_for(&client, Command::Rollback(command), dry_run)
+            .execute_as(&client, Command::Rollback(command), dry_run)
             .await?;
         let Outcome::RolledBack(outcome) = outcome else {
             return Err(unexpected_outcome(&outcome));
@@ -153,7 +153,7 @@ impl Operations {
         // A dry run comes before the guards. If both would refuse the teardown, the reason that
         // `apply` gives is more precise.
         let planned = self
-            .decide_for(&client, Command::Teardown(command.clone()), true)
+            .execute_as(&client, Command::Teardown(command.clone()), true)
             .await?;
         let Outcome::TornDown { groups, .. } = &planned else {
             return Err(unexpected_outcome(&planned));
@@ -190,7 +190,7 @@ impl Operations {
         let outcome = if groups.is_empty() {
             planned
         } else {
-            self.decide_for(&client, Command::Teardown(command), dry_run)
+            self.execute_as(&client, Command::Teardown(command), dry_run)
                 .await?
         };
         match outcome {
@@ -221,7 +221,7 @@ impl Operations {
             .map_err(from_invalid)?;
 
         match self
-            .decide_for(&client, Command::AdjustInstance(command), dry_run)
+            .execute_as(&client, Command::AdjustInstance(command), dry_run)
             .await?
         {
             Outcome::Adjusted {
@@ -249,7 +249,7 @@ impl Operations {
             .map_err(from_invalid)?;
 
         match self
-            .decide_for(&client, Command::Forget(command), dry_run)
+            .execute_as(&client, Command::Forget(command), dry_run)
             .await?
         {
             Outcome::Forgotten { revision, services } => {
@@ -264,7 +264,7 @@ impl Operations {
     }
 
     /// Executes a command, or only checks it.
-    pub(super) async fn decide(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
+    pub(super) async fn execute(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
         let result = if dry_run {
             self.cluster.raft.dry_run(command).await
         } else {
@@ -281,7 +281,7 @@ impl Operations {
 
     /// Finds a release that would get more calls although it is clearly worse. Load is
     /// not part of the replicated state, so `apply` cannot check this. Also returns warnings.
-    async fn find_failures(
+    async fn check_error_rates(
         &self,
         client: &Principal,
         shift: &Shift,
@@ -296,7 +296,7 @@ impl Operations {
             .filter(|service| registry.live_canary(service).is_none())
             .collect();
 
-        let load = self.monitor.load(&services, LOADS_WITHIN).await;
+        let load = self.monitor.load(&services, LOAD_TIMEOUT).await;
         let mut warnings = Vec::new();
         for replica in load.unreachable.iter() {
             if self.callers.poller.was_serving(*replica) {
@@ -316,7 +316,11 @@ impl Operations {
             let earlier = self.monitor.earlier_requests(&registry, name);
             let now = self.cluster.started.elapsed();
             let is_settled = self.callers.disruptions.settles_within(now, name).is_zero();
-            if error_rate_guard::has_findings(&earlier.evidence(&view, load.of(name), is_settled)) {
+            if error_rate_guard::has_findings(&earlier.evidence(
+                &view,
+                load.for_service(name),
+                is_settled,
+            )) {
                 with_findings.insert(name, (view, earlier, is_settled));
             }
         }
@@ -329,7 +333,7 @@ impl Operations {
         // other guards, which the real command checks later.
         let mut plan = shift.clone();
         plan.change.force = true;
-        let changes = match self.decide_for(client, Command::Shift(plan), true).await? {
+        let changes = match self.execute_as(client, Command::Shift(plan), true).await? {
             Outcome::Shifted(planned) if planned.effect == Effect::Changed => planned.changes,
             _ => return Ok((None, warnings)),
         };
@@ -340,17 +344,17 @@ impl Operations {
             if let Some((view, earlier, is_settled)) = with_findings.get(name)
                 && let Some(service) = registry.service(name)
             {
-                let evidence = earlier.evidence(view, load.of(name), *is_settled);
-                let objections = error_rate_guard::objections(change, service, &evidence);
-                failures = failures.or(objections.refusal);
-                warnings.extend(objections.warnings);
+                let evidence = earlier.evidence(view, load.for_service(name), *is_settled);
+                let result = error_rate_guard::check(change, service, &evidence);
+                failures = failures.or(result.rejection);
+                warnings.extend(result.warnings);
             }
         }
         Ok((failures, warnings))
     }
 
     /// Warnings about the changed settings that connected callers cannot obey.
-    async fn find_unsupported(&self, outcome: &Routed) -> Vec<String> {
+    async fn unsupported_setting_warnings(&self, outcome: &RouteUpdate) -> Vec<String> {
         let mut changes = Vec::new();
         for change in outcome.changes.iter() {
             if let Some(before) = change.before.as_deref()
@@ -388,7 +392,7 @@ impl Operations {
         ignores_alarms: bool,
     ) -> Result<Vec<String>, Status> {
         if !ignores_alarms && !teardown.change.force {
-            self.check_way_back(teardown).await?;
+            self.check_rollback_target(teardown).await?;
         }
         self.check_unused(teardown, idle_for).await
     }
@@ -440,26 +444,26 @@ impl Operations {
         };
 
         let mut services = vec![teardown.service.clone()];
-        services.extend(teardown.service.of_group(&teardown.group));
+        services.extend(teardown.service.for_group(&teardown.group));
         // The callers are asked before the load is read. A call that ends meanwhile is then either
         // in flight or in the load.
         let callers = self.callers.ack_collector.collect(&services).await;
-        let load = self.monitor.load(&services, ASK_TIMEOUT).await;
+        let load = self.monitor.load(&services, QUERY_TIMEOUT).await;
 
         let mut warnings = guard
             .check(&callers, &load)
             .map_err(|in_use| match in_use {
-                InUse::ForNow(reason) if view.route.rules.names(&teardown.group) => {
+                InUse::Transient(reason) if view.route.rules.targets(&teardown.group) => {
                     let list = format!("`trimtab rules {}` lists", teardown.service);
                     let message = format!("{reason}. Rules still send calls to it: {list} them");
-                    unless_forced(Reason::NotReady, message)
+                    forceable_rejection(Reason::NotReady, message)
                 }
-                InUse::ForNow(reason) => unless_forced(Reason::NotReady, reason),
-                InUse::ByName(reason) => unless_forced(Reason::Rejected, reason),
+                InUse::Transient(reason) => forceable_rejection(Reason::NotReady, reason),
+                InUse::ByName(reason) => forceable_rejection(Reason::Rejected, reason),
             })?;
 
         let bypass = self.check_bypass(&view, &teardown.group).await;
-        warnings.extend(bypass.map_err(|reason| unless_forced(Reason::NotReady, reason))?);
+        warnings.extend(bypass.map_err(|reason| forceable_rejection(Reason::NotReady, reason))?);
         Ok(warnings)
     }
 }
@@ -490,7 +494,7 @@ pub(super) fn log_commit(outcome: &Outcome) {
     }
 }
 
-fn log_routes(routed: &Routed) {
+fn log_routes(routed: &RouteUpdate) {
     debug!(revision = routed.revision.0, effect = ?routed.effect, "command committed");
     for change in routed.changes.iter() {
         debug!(
@@ -503,7 +507,7 @@ fn log_routes(routed: &Routed) {
 }
 
 /// The revision and the changed routes of an outcome, as a response has them.
-pub(super) fn routed(routed: &Routed) -> (u64, Vec<RouteChange>) {
+pub(super) fn routed(routed: &RouteUpdate) -> (u64, Vec<RouteChange>) {
     let changes = routed
         .changes
         .iter()

@@ -17,9 +17,9 @@ use crate::monitor::alarms::requests;
 
 /// What the calls of a service say about a change of its weights.
 #[derive(Debug, Default)]
-pub(crate) struct Objections {
+pub(crate) struct GuardResult {
     /// The first release that gains weight and is clearly worse, with the numbers.
-    pub(crate) refusal: Option<String>,
+    pub(crate) rejection: Option<String>,
     /// The faulty instances of the releases that gain weight.
     pub(crate) warnings: Vec<String>,
 }
@@ -38,22 +38,22 @@ pub(crate) fn has_findings(evidence: &Evidence<'_>) -> bool {
 }
 
 /// Checks the releases that gain weight in a change against those that lose it.
-pub(crate) fn objections(
+pub(crate) fn check(
     change: &RouteChange,
     service: &Service,
     evidence: &Evidence<'_>,
-) -> Objections {
-    let groups = |is_wanted: fn(i64) -> bool| {
+) -> GuardResult {
+    let groups = |predicate: fn(i64) -> bool| {
         let names = service.groups().map(|group| group.name.clone());
         names
-            .filter(|group| is_wanted(gain(change, group)))
+            .filter(|group| predicate(gain(change, group)))
             .collect()
     };
 
     let gaining = groups(i64::is_positive);
     let losing = groups(i64::is_negative);
 
-    let mut objections = Objections::default();
+    let mut result = GuardResult::default();
     for finding in evidence.findings_for_change(gaining, losing) {
         let Some(group) = finding
             .subject
@@ -65,24 +65,24 @@ pub(crate) fn objections(
 
         let name = service.name();
         if finding.subject.kind() == Kind::InstanceHighErrorRate {
-            objections
+            result
                 .warnings
                 .push(requests::from_finding(name, finding).to_string());
-        } else if refuses(&finding, group, service) {
-            objections.refusal.get_or_insert_with(|| {
+        } else if should_reject(&finding, group, service) {
+            result.rejection.get_or_insert_with(|| {
                 let problem = requests::from_finding(name, finding.clone()).problem();
                 let rollback = advice::action(Verb::Rollback, name.as_str(), group.as_str());
                 format!("in service {name}, {problem}. To take {group} back: {rollback}")
             });
         }
     }
-    objections
+    result
 }
 
 /// Whether a finding about `group` refuses the change. An operator who returns to an older release
 /// is probably repairing an outage. So such a return is refused only if that release has had faults
 /// in the last seconds.
-fn refuses(finding: &Finding, group: &GroupName, service: &Service) -> bool {
+fn should_reject(finding: &Finding, group: &GroupName, service: &Service) -> bool {
     let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseHighErrorRate;
     finding
         .better
@@ -94,8 +94,8 @@ fn refuses(finding: &Finding, group: &GroupName, service: &Service) -> bool {
 /// rollback is never refused for that, because the operator may know better.
 pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) -> Vec<String> {
     let warnings = changes.iter().filter_map(|change| {
-        let newest = before.rollouts().of_service(&change.service).next();
-        let rollout = newest.filter(|rollout| rollout.is_judged())?;
+        let newest = before.rollouts().for_service(&change.service).next();
+        let rollout = newest.filter(|rollout| rollout.is_under_analysis())?;
 
         let mut services = rollout
             .canaries

@@ -66,7 +66,7 @@ impl Operations {
             Endpoint::from_instance(instance).map_err(|error| unreadable(String::new(), error))?;
         let scrape = self
             .scraper
-            .on_request(instance, &counters, SCRAPE_TIMEOUT)
+            .scrape_on_demand(instance, &counters, SCRAPE_TIMEOUT)
             .await
             .map_err(|error| unreadable(format!(" at {endpoint}"), error))?;
 
@@ -154,10 +154,10 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
         rows.push(row("outgoing calls", "outbound-requests", None, advice));
     }
 
-    rows.extend(Metric::LEVELS.map(|metric| known(metric, "resource-growth")));
+    rows.extend(Metric::GAUGES.map(|metric| known(metric, "resource-growth")));
 
-    let named = counters.iter().enumerate();
-    rows.extend(named.map(|(index, counter)| {
+    let indexed = counters.iter().enumerate();
+    rows.extend(indexed.map(|(index, counter)| {
         let mut row = row(
             &counter.series,
             "counters",

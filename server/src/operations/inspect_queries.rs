@@ -67,7 +67,7 @@ impl Operations {
         // A dry run finds the controls. If the request only joins a running rollout, no query is
         // tried, because a deploy job must be able to join its rollout while Prometheus is down.
         let dry_run = self
-            .decide_for(client, Command::StartRollout(start.clone()), true)
+            .execute_as(client, Command::StartRollout(start.clone()), true)
             .await?;
         let Outcome::Rollout {
             rollout,
@@ -111,14 +111,14 @@ impl Operations {
         const ADVICE: &str =
             "A rollout cannot pass with that. Check the names of its metrics and labels";
 
-        let promql = query.fill_in(service.as_str(), group.as_str());
-        let answer = timeout(
+        let promql = query.render(service.as_str(), group.as_str());
+        let response = timeout(
             TIMEOUT,
             self.prometheus.query(&promql, wall_clock::now_ms()),
         )
         .await;
 
-        let (result, found) = match answer {
+        let (result, found) = match response {
             Ok(Ok(Some(0.0))) if query.must_not_fall() => (
                 QueryResult::Empty,
                 format!("is 0, so it cannot fall. {ADVICE}"),

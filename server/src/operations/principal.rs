@@ -7,7 +7,7 @@ use tracing::debug;
 use trimtab_registry::command::{Command, Target, Teardown, UpdateRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::Outcome;
-use trimtab_registry::rejection::{Missing, Rejection, RolloutRefusal};
+use trimtab_registry::rejection::{Missing, Rejection, RolloutRejection};
 use trimtab_registry::rollout::Rollout;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
@@ -38,7 +38,7 @@ impl Principal {
         let client = ClientConnection::from_extensions(extensions)?;
         let is_limited = client.deployed_services().is_some() || client.deployer_source.is_some();
         Ok(Principal {
-            identity: client.proven()?,
+            identity: client.authenticated_identity()?,
             deployer: is_limited.then_some(client),
         })
     }
@@ -62,8 +62,8 @@ impl Principal {
 }
 
 impl Operations {
-    /// As [`Operations::decide`], for the commands that deployers may send too.
-    pub(super) async fn decide_for(
+    /// As [`Operations::execute`], for the commands that deployers may send too.
+    pub(super) async fn execute_as(
         &self,
         client: &Principal,
         mut command: Command,
@@ -76,7 +76,7 @@ impl Operations {
             authorize(deployer, &self.cluster.raft.registry(), &mut command)
                 .inspect_err(|status| debug!(reason = status.message(), "deployer refused"))?;
         }
-        self.decide(command, dry_run).await
+        self.execute(command, dry_run).await
     }
 }
 
@@ -86,20 +86,20 @@ fn authorize(
     registry: &Registry,
     command: &mut Command,
 ) -> Result<(), Status> {
-    if deployer.deployer_source.is_some() && !is_for_sources(command) {
+    if deployer.deployer_source.is_some() && !is_allowed_for_sources(command) {
         let message = format!(
             "{} may only run rollouts, switches and teardowns",
             deployer.name()
         );
-        return Err(deployer.refusal("Change", None, message));
+        return Err(deployer.deny("Change", None, message));
     }
 
     let require_service = |service: &ServiceName| require_owner(deployer, registry, service, "");
     let require_with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
         require_service(service)?;
-        let why = format!(", which is in one rollout with {service}");
+        let context = format!(", which is in one rollout with {service}");
         let mut canaries = rollout.into_iter().flat_map(|rollout| &rollout.canaries);
-        canaries.try_for_each(|canary| require_owner(deployer, registry, &canary.service, &why))
+        canaries.try_for_each(|canary| require_owner(deployer, registry, &canary.service, &context))
     };
     // A change of weights ends a live rollout for all its services, and may roll them back. So the
     // client must own all of them.
@@ -125,7 +125,7 @@ fn authorize(
         Command::UpdateRollout(request) => {
             // The newest rollout is checked even if it has ended, because an abort also takes back
             // such a rollout.
-            let newest = registry.rollouts().of_service(&request.service).next();
+            let newest = registry.rollouts().for_service(&request.service).next();
             require_with_rollout(&request.service, newest)?;
 
             // The release is checked first, because the id that `pin_rollout` adds would count as
@@ -133,7 +133,7 @@ fn authorize(
             if let Some(newest) = newest {
                 registry
                     .check_release(newest, request)
-                    .map_err(|refusal| from_rejection(refusal.into()))?;
+                    .map_err(|rejection| from_rejection(rejection.into()))?;
             }
             pin_rollout(request, newest.map(Arc::as_ref))
         }
@@ -169,7 +169,7 @@ fn require_service_survives(
             deployer.name(),
             request.group
         );
-        return Err(deployer.refusal("Change", Some(name.as_str()), message));
+        return Err(deployer.deny("Change", Some(name.as_str()), message));
     }
 
     // Pin the route that was checked, or a concurrent switch could give the group weight before
@@ -188,7 +188,7 @@ fn require_service_survives(
     Ok(())
 }
 
-fn is_for_sources(command: &Command) -> bool {
+fn is_allowed_for_sources(command: &Command) -> bool {
     match command {
         Command::Shift(request) => request.shifts.iter().all(|shift| {
             matches!(shift.target, Target::SwitchTo(_))
@@ -200,15 +200,15 @@ fn is_for_sources(command: &Command) -> bool {
     }
 }
 
-/// Refuses a client that may not change this service. `why` continues the message of the refusal.
+/// Refuses a client that may not change this service. `context` continues the message of the refusal.
 fn require_owner(
     client: &ClientConnection,
     registry: &Registry,
     name: &ServiceName,
-    why: &str,
+    context: &str,
 ) -> Result<(), Status> {
     let Some(source) = &client.deployer_source else {
-        return client.require_deployer_of(name, why);
+        return client.require_deployer_of(name, context);
     };
 
     let instances = || {
@@ -234,19 +234,19 @@ fn require_owner(
         return Ok(());
     };
 
-    let message = format!("source {source} may not change {name}{why}: {problem}");
-    Err(client.refusal("Change", Some(name.as_str()), message))
+    let message = format!("source {source} may not change {name}{context}: {problem}");
+    Err(client.deny("Change", Some(name.as_str()), message))
 }
 
 /// Keeps a request from steering a rollout that starts after the check.
 fn pin_rollout(request: &mut UpdateRollout, checked: Option<&Rollout>) -> Result<(), Status> {
-    let refusal = match checked.map(|rollout| rollout.id) {
+    let rejection = match checked.map(|rollout| rollout.id) {
         Some(id) if request.expected_id.is_none_or(|expected| expected <= id) => {
             request.expected_id.get_or_insert(id);
             return Ok(());
         }
-        Some(_) => RolloutRefusal::Changed,
-        None => RolloutRefusal::NoneOfService(request.service.clone()),
+        Some(_) => RolloutRejection::Changed,
+        None => RolloutRejection::NoRollout(request.service.clone()),
     };
-    Err(from_rejection(refusal.into()))
+    Err(from_rejection(rejection.into()))
 }

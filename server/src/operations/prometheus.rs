@@ -12,13 +12,13 @@ use tokio::time::timeout;
 use trimtab_registry::printable::is_printable;
 use trimtab_rollout::QueryTarget;
 
-use crate::net::http_client::{send, with_causes};
+use crate::net::http_client::{error_chain, send};
 
 /// The time limit of both queries of a window, with the wait for their turn.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An answer with one value has some hundred bytes.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// The most characters of an error of Prometheus that get into a verdict.
 const ERROR_LENGTH_MAX: usize = 200;
@@ -39,7 +39,10 @@ impl Prometheus {
     }
 
     /// The values of the canary and its control. `None`: the query has returned nothing, or NaN.
-    pub(super) async fn ask(&self, target: &QueryTarget) -> Result<[Option<f64>; 2], String> {
+    pub(super) async fn query_groups(
+        &self,
+        target: &QueryTarget,
+    ) -> Result<[Option<f64>; 2], String> {
         let [(_, canary), (_, control)] = &target.requests;
         let both = async {
             let at_ms = target.at_ms;
@@ -68,15 +71,17 @@ impl Prometheus {
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .header(USER_AGENT, "trimtab");
 
-        let (head, body) = send(request.body(form).map_err(with_causes)?)
+        let (head, body) = send(request.body(form).map_err(error_chain)?)
             .await?
             .into_parts();
 
-        let body = Limited::new(body, ANSWER_BYTES_MAX)
+        let body = Limited::new(body, RESPONSE_BYTES_MAX)
             .collect()
             .await
             .map_err(|error| {
-                format!("its answer cannot be read, or has over {ANSWER_BYTES_MAX} bytes: {error}")
+                format!(
+                    "its answer cannot be read, or has over {RESPONSE_BYTES_MAX} bytes: {error}"
+                )
             })?;
         parse_value(head.status, &body.to_bytes())
     }
@@ -84,15 +89,15 @@ impl Prometheus {
 
 /// Reads the single value of an answer of Prometheus.
 fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
-    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
-    if let Some(error) = answer["error"].as_str() {
+    let response: Value = serde_json::from_slice(body).unwrap_or_default();
+    if let Some(error) = response["error"].as_str() {
         let printable = error.chars().filter(|character| is_printable(*character));
         return Err(printable.take(ERROR_LENGTH_MAX).collect());
     }
 
-    let result = &answer["data"]["result"];
+    let result = &response["data"]["result"];
     let series = result.as_array().map_or(&[][..], Vec::as_slice);
-    let pair = match (answer["data"]["resultType"].as_str(), series) {
+    let pair = match (response["data"]["resultType"].as_str(), series) {
         (Some("scalar"), _) => result,
         (Some("vector"), []) => return Ok(None),
         (Some("vector"), [only]) => &only["value"],

@@ -37,7 +37,7 @@ impl Operations {
         if !request.restore {
             identities = with_role(self, identities)?;
             for identity in &identities {
-                refuse_member(self, identity)?;
+                ensure_not_member(self, identity)?;
             }
         }
 
@@ -135,14 +135,14 @@ async fn count_connections(operations: &Operations, identities: &[Identity]) -> 
         Err(_) => clients::list_local(&operations.monitor, false).clients,
     };
 
-    let is_meant = |client: &&ConnectedClient| {
+    let is_affected = |client: &&ConnectedClient| {
         let found = Identity::parse(&client.identity);
         let is_revoked = |name: &str| identities.iter().any(|revoked| revoked.as_str() == name);
         found.is_ok_and(|identity| identity.names().any(|name| is_revoked(&name)))
     };
     clients
         .iter()
-        .filter(is_meant)
+        .filter(is_affected)
         .map(|client| client.connections)
         .sum()
 }
@@ -180,7 +180,7 @@ fn is_operator(operations: &Operations, identity: &Identity) -> bool {
 }
 
 /// Refuses to revoke members: without connections they could not take part in Raft.
-fn refuse_member(operations: &Operations, identity: &Identity) -> Result<(), Status> {
+fn ensure_not_member(operations: &Operations, identity: &Identity) -> Result<(), Status> {
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(());
     };

@@ -24,7 +24,7 @@ use trimtab_rollout::{Controller, Decision, QueryTarget, ScrapeTarget, TICK};
 use crate::operations::Operations;
 use crate::operations::changes::log_commit;
 use crate::operations::principal::Principal;
-use crate::tasks::{joined, ticks};
+use crate::tasks::{propagate_panic, ticks};
 use crate::wall_clock;
 
 /// How long a replica has to answer a poll. Shorter than a tick, so that intervals keep their
@@ -43,9 +43,9 @@ struct FinishedScrape {
 
 /// Removes the analysis when the term ends, and also after a panic, which may have left it half
 /// updated. The next one begins at the last checkpoints, as that of a new leader does.
-struct EndAnalysis(Arc<Mutex<Option<Controller>>>);
+struct AnalysisGuard(Arc<Mutex<Option<Controller>>>);
 
-impl Drop for EndAnalysis {
+impl Drop for AnalysisGuard {
     fn drop(&mut self) {
         *self.0.lock() = None;
     }
@@ -54,7 +54,7 @@ impl Drop for EndAnalysis {
 /// Runs for one term of this replica as the leader.
 pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     *operations.monitor.analysis.lock() = Some(Controller::new(term));
-    let _end = EndAnalysis(Arc::clone(&operations.monitor.analysis));
+    let _end = AnalysisGuard(Arc::clone(&operations.monitor.analysis));
 
     // Queries, commits and teardowns run in separate tasks, so that a slow one does not delay the
     // analysis.
@@ -64,7 +64,7 @@ pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     loop {
         ticks.tick().await;
         // Finished tasks stay in the set until they are joined.
-        while tasks.try_join_next().map(joined).is_some() {}
+        while tasks.try_join_next().map(propagate_panic).is_some() {}
 
         for target in due_queries(&operations) {
             spawn_query(&operations, target, &mut tasks);
@@ -80,9 +80,9 @@ fn spawn_query(operations: &Operations, target: QueryTarget, tasks: &mut JoinSet
     let prometheus = Arc::clone(&operations.prometheus);
     let controller = Arc::clone(&operations.monitor.analysis);
     tasks.spawn(async move {
-        let result = prometheus.ask(&target).await;
+        let result = prometheus.query_groups(&target).await;
         if let Some(controller) = controller.lock().as_mut() {
-            controller.add_answer(&target, result);
+            controller.add_query_result(&target, result);
         }
     });
 }
@@ -121,29 +121,29 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
 async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<Decision> {
     let registry = operations.cluster.raft.registry();
     let services = match operations.monitor.analysis.lock().as_mut() {
-        Some(controller) => controller.tick(&registry, &operations.monitor.history_of_requests()),
+        Some(controller) => controller.tick(&registry, &operations.monitor.request_history()),
         None => return Vec::new(),
     };
     if registry.rollouts().open().len() == 0 {
         return Vec::new();
     }
 
-    let (poll, behind) = tokio::join!(
+    let (poll, lagging) = tokio::join!(
         operations
             .callers
             .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT),
-        with_polling_callers_behind(operations, &registry, &services)
+        services_with_lagging_pollers(operations, &registry, &services)
     );
 
     let controller = Arc::clone(&operations.monitor.analysis);
     let now_ms = wall_clock::now_ms();
     let finished_scrapes: Vec<_> = std::iter::from_fn(|| scrapes.try_join_next())
-        .filter_map(joined)
+        .filter_map(propagate_panic)
         .collect();
     let reports = Arc::clone(&operations.callers.reports);
     let started = operations.cluster.started;
-    let troubled = operations.monitor.troubled_services();
-    let judge = move || {
+    let degraded = operations.monitor.degraded_services();
+    let analyze = move || {
         let mut controller = controller.lock();
         // A blocking task cannot be cancelled, so it may run when the next term has begun. It must
         // not give its old poll to the controller of that term.
@@ -151,19 +151,19 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
             .as_mut()
             .filter(|controller| controller.term() == term)?;
 
-        controller.await_callers(&registry, &behind);
+        controller.await_callers(&registry, &lagging);
         for FinishedScrape { target, at, result } in finished_scrapes {
             controller.add_scrape(&target, at, result);
         }
 
         let targets = controller.scrape_targets(&registry);
-        let decisions = controller.judge(&registry, &poll, &troubled, now_ms);
+        let decisions = controller.analyze(&registry, &poll, &degraded, now_ms);
         for (service, group, load) in controller.take_scraped() {
             reports.add_scraped(started.elapsed(), service, group, &load);
         }
         Some((targets, decisions))
     };
-    let Some(Some((targets, decisions))) = joined(spawn_blocking(judge).await) else {
+    let Some(Some((targets, decisions))) = propagate_panic(spawn_blocking(analyze).await) else {
         // The task has not run, or the term has ended.
         return Vec::new();
     };
@@ -179,7 +179,7 @@ fn start_scrapes(operations: &Operations, mut targets: Vec<ScrapeTarget>, scrape
         let scraper = Arc::clone(&operations.scraper);
         let started = operations.cluster.started;
         scrapes.spawn(async move {
-            let result = scraper.for_rollout(&mut target).await;
+            let result = scraper.scrape_for_rollout(&mut target).await;
             let at = started.elapsed();
             FinishedScrape { target, at, result }
         });
@@ -197,12 +197,12 @@ fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
 
 /// The services whose polling callers have not confirmed a recent change. An older change is not
 /// waited for, because a caller that is later than that raises an alarm.
-async fn with_polling_callers_behind(
+async fn services_with_lagging_pollers(
     operations: &Operations,
     registry: &Registry,
     services: &[ServiceName],
 ) -> Vec<ServiceName> {
-    let Some(seconds) = operations.callers.connected.polls_confirm_within_seconds() else {
+    let Some(seconds) = operations.callers.connected.polling_ack_window_seconds() else {
         return Vec::new();
     };
 
@@ -261,12 +261,12 @@ async fn tear_down(operations: Arc<Operations>, id: Revision, mut request: Teard
         ..ChangeOptions::default()
     });
 
-    let Err(refusal) = tear_down_if_healthy(&operations, request).await else {
+    let Err(rejection) = tear_down_if_healthy(&operations, request).await else {
         return;
     };
-    debug!(reason = refusal.message(), "control not torn down yet");
+    debug!(reason = rejection.message(), "control not torn down yet");
     if let Some(controller) = operations.monitor.analysis.lock().as_mut() {
-        controller.teardown_refused(id, refusal.message());
+        controller.record_teardown_rejection(id, rejection.message());
     }
 }
 
@@ -277,11 +277,11 @@ async fn tear_down_if_healthy(
     request: TeardownRequest,
 ) -> Result<(), Status> {
     let service = request.service.clone();
-    let described = operations
+    let description = operations
         .monitor
         .describe(DescribeRequest { service })
         .await?;
-    let mut alarms = described.alarms.iter();
+    let mut alarms = description.alarms.iter();
     if let Some(alarm) = alarms.find(|alarm| alarm.severity() != Severity::Warning) {
         let reason = format!("the service has an alarm: {}", alarm.message);
         return Err(Status::failed_precondition(reason));

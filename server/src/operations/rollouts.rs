@@ -6,7 +6,7 @@ use trimtab_proto::v1::{
     self, StartRolloutRequest, StartRolloutResponse, UpdateRolloutRequest, UpdateRolloutResponse,
 };
 use trimtab_registry::command::Command;
-use trimtab_registry::outcome::{Outcome, Routed};
+use trimtab_registry::outcome::{Outcome, RouteUpdate};
 use trimtab_rollout::Forecast;
 
 use crate::advice;
@@ -19,11 +19,11 @@ use crate::operations::principal::Principal;
 use crate::wall_clock;
 
 /// The outcome of a command about a rollout, prepared for a response.
-struct DescribedOutcome {
+struct RolloutOutcome {
     rollout: v1::Rollout,
     /// Whether the request has joined a rollout that was already running.
     joined: bool,
-    routed: Routed,
+    routed: RouteUpdate,
 }
 
 impl Operations {
@@ -55,7 +55,7 @@ impl Operations {
 
         let requested = command.plan.clone();
         let outcome = self
-            .decide_for(&client, Command::StartRollout(command), dry_run)
+            .execute_as(&client, Command::StartRollout(command), dry_run)
             .await?;
         let Outcome::Rollout {
             rollout: started, ..
@@ -70,17 +70,17 @@ impl Operations {
         let forecast = Forecast::new(
             &self.cluster.raft.registry(),
             started,
-            &self.monitor.history_of_requests(),
+            &self.monitor.request_history(),
             wall_clock::now_ms(),
         );
         let warnings = query_warnings.into_iter().chain(forecast.warnings);
 
-        let DescribedOutcome {
+        let RolloutOutcome {
             mut rollout,
             joined,
             routed: outcome,
         } = self.describe_outcome(outcome).await?;
-        self.monitor.warn_of_dns_callers(&mut rollout).await;
+        self.monitor.warn_about_dns_callers(&mut rollout).await;
         Ok(StartRolloutResponse {
             rollout: Some(rollout),
             joined,
@@ -106,10 +106,10 @@ impl Operations {
 
         let before = self.cluster.raft.registry();
         let outcome = self
-            .decide_for(&client, Command::UpdateRollout(command), dry_run)
+            .execute_as(&client, Command::UpdateRollout(command), dry_run)
             .await?;
 
-        let DescribedOutcome {
+        let RolloutOutcome {
             rollout,
             routed: outcome,
             ..
@@ -123,7 +123,7 @@ impl Operations {
         })
     }
 
-    async fn describe_outcome(&self, outcome: Outcome) -> Result<DescribedOutcome, Status> {
+    async fn describe_outcome(&self, outcome: Outcome) -> Result<RolloutOutcome, Status> {
         let Outcome::Rollout {
             rollout,
             joined,
@@ -134,11 +134,11 @@ impl Operations {
         };
 
         let registry = self.cluster.raft.registry();
-        let described = self
+        let description = self
             .monitor
             .describe_rollouts(&registry, &[&rollout], None)
             .await;
-        let mut described = described.into_iter().next().unwrap_or_default();
+        let mut description = description.into_iter().next().unwrap_or_default();
 
         // After a dry run, the registry does not have the new weights, so they are taken from the
         // outcome. The changes of a dry run have the revision 0.
@@ -147,7 +147,7 @@ impl Operations {
             .iter()
             .filter(|change| change.revision.0 == 0)
         {
-            let mut targets = rollout.canaries.iter().zip(&mut described.targets);
+            let mut targets = rollout.canaries.iter().zip(&mut description.targets);
             if let Some((canary, target)) =
                 targets.find(|(canary, _)| canary.service == change.service)
             {
@@ -155,8 +155,8 @@ impl Operations {
             }
         }
 
-        Ok(DescribedOutcome {
-            rollout: described,
+        Ok(RolloutOutcome {
+            rollout: description,
             joined,
             routed,
         })

@@ -21,13 +21,13 @@ use trimtab_rollout::ScrapeTarget;
 use trimtab_tls::Credentials;
 
 pub(crate) use self::request::Endpoint;
-use self::request::{Connector, failed};
+use self::request::{Connector, request_error};
 
 /// The time limit of a scrape. Before that, a scrape can wait equally long for its turn.
 pub(crate) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A slower or larger scrape moves its instance to the pool of costly ones.
-const SLOW: Duration = Duration::from_millis(500);
+const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 const LARGE_BYTES: usize = 1 << 20;
 
 /// The most large scrapes that one pool reads at once. Further large scrapes are skipped.
@@ -44,7 +44,7 @@ pub struct Scraper {
     /// The pool for the instances whose last scrape was slow or large.
     costly: Pool,
     /// The pool for the requests of operators.
-    requested: Pool,
+    on_demand: Pool,
 }
 
 #[derive(Debug)]
@@ -65,21 +65,21 @@ impl Scraper {
             connector: Connector::new(credentials, allows_loopback),
             normal: Pool::new(48),
             costly: Pool::new(24),
-            requested: Pool::new(20),
+            on_demand: Pool::new(20),
         })
     }
 
-    /// Scrapes for a rollout, and updates `is_costly` of the target.
-    pub(crate) async fn for_rollout(
+    /// Scrapes for a rollout, and updates `is_expensive` of the target.
+    pub(crate) async fn scrape_for_rollout(
         &self,
         target: &mut ScrapeTarget,
     ) -> Result<Scrape, ScrapeError> {
-        let pool = if target.is_costly {
+        let pool = if target.is_expensive {
             &self.costly
         } else {
             &self.normal
         };
-        let _permit = pool.turn(SCRAPE_TIMEOUT).await?;
+        let _permit = pool.acquire(SCRAPE_TIMEOUT).await?;
 
         let started = Instant::now();
         let mut bytes = 0;
@@ -89,21 +89,21 @@ impl Scraper {
         )
         .await;
 
-        target.is_costly = started.elapsed() > SLOW || bytes > LARGE_BYTES;
+        target.is_expensive = started.elapsed() > SLOW_THRESHOLD || bytes > LARGE_BYTES;
         result.unwrap_or(Err(ScrapeError::Timeout))
     }
 
-    /// Scrapes for an operator, `within` this time.
-    pub(crate) async fn on_request(
+    /// Scrapes for an operator, `max_wait` this time.
+    pub(crate) async fn scrape_on_demand(
         &self,
         instance: &Instance,
         counters: &[Selector],
-        within: Duration,
+        max_wait: Duration,
     ) -> Result<Scrape, ScrapeError> {
-        let _permit = self.requested.turn(within).await?;
+        let _permit = self.on_demand.acquire(max_wait).await?;
         timeout(
-            within,
-            self.read(&self.requested, instance, counters, &mut 0),
+            max_wait,
+            self.read(&self.on_demand, instance, counters, &mut 0),
         )
         .await
         .unwrap_or(Err(ScrapeError::Timeout))
@@ -122,7 +122,10 @@ impl Scraper {
         let mut parser = Parser::new(endpoint.probes, counters.to_vec());
         let mut large = None;
         while let Some(frame) = body.frame().await {
-            let data = frame.map_err(failed)?.into_data().unwrap_or_default();
+            let data = frame
+                .map_err(request_error)?
+                .into_data()
+                .unwrap_or_default();
             *bytes += data.len();
             pool.charge(data.len());
             if *bytes > LARGE_BYTES && large.is_none() {
@@ -146,8 +149,8 @@ impl Pool {
     }
 
     /// Waits for a free connection, and until the token bucket allows more bytes.
-    async fn turn(&self, within: Duration) -> Result<SemaphorePermit<'_>, ScrapeError> {
-        let turn = async {
+    async fn acquire(&self, max_wait: Duration) -> Result<SemaphorePermit<'_>, ScrapeError> {
+        let acquire = async {
             let permit = self.connections.acquire().await.ok();
             let due = *self.due.lock();
             if due > Instant::now() + BURST {
@@ -155,7 +158,7 @@ impl Pool {
             }
             permit
         };
-        match timeout(within, turn).await {
+        match timeout(max_wait, acquire).await {
             Ok(Some(permit)) => Ok(permit),
             Ok(None) | Err(_) => Err(ScrapeError::Skipped),
         }

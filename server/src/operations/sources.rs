@@ -40,7 +40,7 @@ impl Operations {
     }
 
     async fn change_source(&self, command: Command, dry_run: bool) -> Result<SourceChange, Status> {
-        match self.decide(command, dry_run).await? {
+        match self.execute(command, dry_run).await? {
             Outcome::SourceChanged { changed, removed } => Ok(SourceChange {
                 changed,
                 removed,

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use trimtab_load::service_load::ClusterLoad;
 use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::plural::counted;
+use trimtab_registry::plural::pluralize;
 use trimtab_registry::printable::quoted;
 
 use crate::callers::cluster_acks::ClusterAcks;
-use crate::callers::wait_after_loss::Returned;
+use crate::callers::wait_after_loss::ReconnectCheck;
 
 /// Default for `TeardownRequest.idle_for`.
 pub(crate) const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
 
 /// A link confirms a change within 20 seconds, also if a caller in its region hangs. One that has
 /// not done so after this time is cut off, and must not stop a release in this region.
-const LINK_CONFIRMS_WITHIN: Duration = Duration::from_secs(25);
+const LINK_ACK_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The most callers that a message names.
-const NAMED_MAX: usize = 5;
+const LISTED_MAX: usize = 5;
 
 #[derive(Debug)]
 pub(crate) struct TeardownCheck<'a> {
@@ -38,7 +38,7 @@ pub(crate) struct TeardownCheck<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum InUse {
     /// The reason can end without an action of the operator.
-    ForNow(String),
+    Transient(String),
     /// Callers use the group by its name.
     ByName(String),
 }
@@ -53,14 +53,14 @@ impl TeardownCheck<'_> {
         let service = self.service;
         let group = self.group;
         let services = std::slice::from_ref(service);
-        let mut acks = callers.acks_by(Returned::ByTime, services, self.route_revision);
+        let mut acks = callers.acks_by(ReconnectCheck::ByTime, services, self.route_revision);
         let mut warnings = Vec::new();
-        if self.route_age >= LINK_CONFIRMS_WITHIN {
-            warnings = acks.give_up_links();
+        if self.route_age >= LINK_ACK_TIMEOUT {
+            warnings = acks.drop_lagging_links();
         }
 
         if let Some(laggard) = acks.laggards.first() {
-            return Err(InUse::ForNow(format!(
+            return Err(InUse::Transient(format!(
                 "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them",
                 acks.laggards.len(),
                 acks.callers,
@@ -71,13 +71,13 @@ impl TeardownCheck<'_> {
             )));
         }
         if !acks.complete() {
-            return Err(InUse::ForNow(format!(
+            return Err(InUse::Transient(format!(
                 "callers of service {service} that are not connected now may still call group {group}: {}. Try again later",
                 acks.reasons_to_wait.join("; ")
             )));
         }
 
-        let group_name = service.of_group(group);
+        let group_name = service.for_group(group);
         let by_name: Vec<_> = group_name
             .iter()
             .flat_map(|name| callers.callers_of(name))
@@ -85,7 +85,7 @@ impl TeardownCheck<'_> {
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(
                 "group {group} is used by its name, {group}.{service}, by {}. One is {} on replica {}. Stop these callers",
-                counted(by_name.len(), "caller"),
+                pluralize(by_name.len(), "caller"),
                 quoted(&caller.name),
                 caller.replica,
             )));
@@ -95,7 +95,7 @@ impl TeardownCheck<'_> {
         if let Some(in_flight) = &in_flight
             && self.end_streams_after.is_zero()
         {
-            return Err(InUse::ForNow(format!(
+            return Err(InUse::Transient(format!(
                 "group {group} of service {service} has {in_flight}. Wait until they end, or let the registry wait: trimtab teardown {service} {group} --end-streams-after 10m"
             )));
         }
@@ -103,17 +103,17 @@ impl TeardownCheck<'_> {
         if let Some(replica) = load
             .unreachable
             .iter()
-            .find(|id| !acks.written_off.contains(id))
+            .find(|id| !acks.presumed_dead.contains(id))
         {
-            return Err(InUse::ForNow(format!(
+            return Err(InUse::Transient(format!(
                 "replica {replica} did not say when group {group} of service {service} was last called. Try again"
             )));
         }
-        let load = load.of(service).groups.get(&Some(group.clone()));
+        let load = load.for_service(service).groups.get(&Some(group.clone()));
         if let Some(age) = load.and_then(|load| load.last_request_age)
             && age < self.idle_for
         {
-            return Err(InUse::ForNow(format!(
+            return Err(InUse::Transient(format!(
                 "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Wait for that, or use a shorter --idle-for",
                 age.as_secs_f64(),
                 self.idle_for.as_secs_f64(),
@@ -141,21 +141,21 @@ fn requests_in_flight(callers: &[(&str, u64)]) -> Option<String> {
     let total = callers
         .iter()
         .fold(0, |sum: u64, (_, requests)| sum.saturating_add(*requests));
-    let named: Vec<String> = callers
+    let names: Vec<String> = callers
         .iter()
-        .take(NAMED_MAX)
+        .take(LISTED_MAX)
         .map(|(name, requests)| format!("{} ({requests})", quoted(name)))
         .collect();
-    let more = match callers.len().saturating_sub(NAMED_MAX) {
+    let more = match callers.len().saturating_sub(LISTED_MAX) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
 
     Some(format!(
         "{} in flight from {}: {}{more}",
-        counted(total, "call"),
-        counted(callers.len(), "caller"),
-        named.join(", "),
+        pluralize(total, "call"),
+        pluralize(callers.len(), "caller"),
+        names.join(", "),
     ))
 }
 
@@ -190,7 +190,7 @@ mod tests {
         guard
             .check(&cluster, &ClusterLoad::default())
             .map_err(|in_use| match in_use {
-                InUse::ForNow(reason) => reason,
+                InUse::Transient(reason) => reason,
                 InUse::ByName(reason) => panic!("{reason}"),
             })
     }
@@ -198,15 +198,15 @@ mod tests {
     #[test]
     fn calls_in_flight_refuse_teardown_and_name_the_busiest_callers() {
         assert_eq!(check(0, &[]), Ok(Vec::new()));
-        let refused = check(0, &[("web-1", 1)]).expect_err("a call in flight");
+        let rejected = check(0, &[("web-1", 1)]).expect_err("a call in flight");
         let warning =
             "group v1 of service catalog has 1 call in flight from 1 caller: \"web-1\" (1). Wait";
-        assert!(refused.starts_with(warning), "{refused}");
+        assert!(rejected.starts_with(warning), "{rejected}");
 
         let callers = [("a", 1), ("b", 2), ("c", 9), ("d", 4), ("e", 5), ("f", 6)];
-        let refused = check(0, &callers).expect_err("calls in flight");
+        let rejected = check(0, &callers).expect_err("calls in flight");
         let warning = r#"27 calls in flight from 6 callers: "c" (9), "f" (6), "e" (5), "d" (4), "b" (2) and 1 more."#;
-        assert!(refused.contains(warning), "{refused}");
+        assert!(rejected.contains(warning), "{rejected}");
     }
 
     #[test]

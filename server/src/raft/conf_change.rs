@@ -25,7 +25,7 @@ use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Revision;
 
 use super::entry::{EntryError, malformed};
-use super::membership::{MEMBERS_MAX, Member, Record, VOTERS_MAX, member_flaw};
+use super::membership::{MEMBERS_MAX, Member, Record, VOTERS_MAX, member_violation};
 use super::storage::error::readmit_steps;
 
 const WHAT: &str = "a change of members";
@@ -82,7 +82,7 @@ pub enum ChangeError {
     #[error(
         "replica {id} is a member already, with another data directory; if that one is lost, run `trimtab cluster readmit {id}`, else start the new replica with another id"
     )]
-    OtherDisk { id: u64 },
+    DiskMismatch { id: u64 },
     #[error(
         "replica {id} has the data directory of replica {other}; start it with its own empty one"
     )]
@@ -111,7 +111,7 @@ pub enum ChangeError {
     #[error(
         "replica {id} has a vote already; to remove another replica, use `trimtab cluster remove`"
     )]
-    VotesAlready { id: u64 },
+    AlreadyVoter { id: u64 },
     #[error("replica {id} has no vote, so it cannot be replaced")]
     NotAVoter { id: u64 },
     #[error(
@@ -123,11 +123,11 @@ pub enum ChangeError {
         "replica {id} does not answer; check that it runs and can be reached, then repeat the \
          command"
     )]
-    NoAnswer { id: u64 },
+    Unresponsive { id: u64 },
     #[error("replica {id} has the last vote; a cluster needs one")]
     LastVoter { id: u64 },
     #[error("replica {id} is the leader; run `trimtab cluster transfer` first")]
-    Leads { id: u64 },
+    IsLeader { id: u64 },
     #[error(
         "only {reachable} of the {voters} remaining replicas with a vote can be reached, and {needed} are needed; start {} or remove them first, or the cluster is left without a quorum",
         list(unreachable)
@@ -152,7 +152,7 @@ pub enum LeaderTransferError {
     #[error("no other replica has a vote; add one and promote it first")]
     NoSuccessor,
     #[error("{} did not become the leader within {} ms; `trimtab cluster status` shows if it can be reached and has caught up", .to.map_or("no other replica".to_owned(), |id| format!("replica {id}")), .after.as_millis())]
-    NotTaken { to: Option<u64>, after: Duration },
+    TimedOut { to: Option<u64>, after: Duration },
 }
 
 fn list(ids: &[u64]) -> String {
@@ -164,17 +164,17 @@ fn list(ids: &[u64]) -> String {
 }
 
 /// The change of members in a log entry, for the history.
-pub fn change_of(entry: &Entry) -> Result<Option<ClusterChange>, EntryError> {
+pub fn entry_cluster_change(entry: &Entry) -> Result<Option<ClusterChange>, EntryError> {
     if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
         return Ok(None);
     }
-    let record = Logged::from_bytes(&entry.data)?.record;
+    let record = ConfChangeEntry::from_bytes(&entry.data)?.record;
     Ok(record.map(|record| record.applied_at(Revision(entry.index))))
 }
 
 /// The context of a logged change: the data that Raft does not need.
 #[derive(Clone, PartialEq, prost::Message)]
-struct LoggedContext {
+struct ConfChangeContext {
     #[prost(btree_map = "uint64, message", tag = 1)]
     added: BTreeMap<u64, Member>,
     #[prost(message, optional, tag = 2)]
@@ -183,7 +183,7 @@ struct LoggedContext {
 
 /// A change of members in a log entry.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Logged {
+pub(super) struct ConfChangeEntry {
     /// The part that Raft reads.
     pub(super) conf: ConfChangeV2,
     pub(super) added: BTreeMap<u64, Member>,
@@ -191,7 +191,7 @@ pub(super) struct Logged {
     pub(super) record: Option<Record>,
 }
 
-impl Logged {
+impl ConfChangeEntry {
     /// Creates a change from its steps. With more than one step, Raft uses a joint configuration
     /// and ends it automatically.
     pub(super) fn new(
@@ -199,7 +199,7 @@ impl Logged {
         added: BTreeMap<u64, Member>,
         record: Option<Record>,
     ) -> Self {
-        let context = LoggedContext { added, record };
+        let context = ConfChangeContext { added, record };
         let changes = steps.iter().map(|(kind, id)| ConfChangeSingle {
             change_type: (*kind).into(),
             node_id: *id,
@@ -210,7 +210,7 @@ impl Logged {
             context: context.encode_to_vec().into(),
         };
 
-        let LoggedContext { added, record } = context;
+        let ConfChangeContext { added, record } = context;
         Self {
             conf,
             added,
@@ -241,13 +241,13 @@ impl Logged {
             }
         }
 
-        let LoggedContext { added, record } = LoggedContext::decode(conf.context.clone())
+        let ConfChangeContext { added, record } = ConfChangeContext::decode(conf.context.clone())
             .map_err(|error| malformed(error.to_string()))?;
-        if let Some(flaw) = added
+        if let Some(violation) = added
             .iter()
-            .find_map(|(id, member)| member_flaw(*id, member))
+            .find_map(|(id, member)| member_violation(*id, member))
         {
-            return Err(malformed(flaw));
+            return Err(malformed(violation));
         }
 
         let is_added = |id: u64| {
@@ -289,8 +289,8 @@ impl Change {
     /// Checks the parts of a change that do not depend on the current members.
     pub(super) fn check(&self) -> Result<(), ChangeError> {
         match self {
-            Self::Add { id, member } => match member_flaw(*id, member) {
-                Some(flaw) => Err(ChangeError::Invalid(flaw)),
+            Self::Add { id, member } => match member_violation(*id, member) {
+                Some(violation) => Err(ChangeError::Invalid(violation)),
                 None => Ok(()),
             },
             Self::Promote { id, replacing } if *replacing == Some(*id) => Err(
@@ -325,20 +325,20 @@ mod tests {
     #[test]
     fn change_of_members_round_trip() {
         let steps = [(ConfChangeType::AddLearnerNode, 4)];
-        let change = Logged::new(&steps, added(4, "replica-4:1", 9), None);
-        assert_eq!(Logged::from_bytes(&change.to_bytes()), Ok(change));
+        let change = ConfChangeEntry::new(&steps, added(4, "replica-4:1", 9), None);
+        assert_eq!(ConfChangeEntry::from_bytes(&change.to_bytes()), Ok(change));
         // The entry with which Raft ends a joint configuration is empty.
-        let leave = Logged::from_bytes(&[]).expect("decodes");
+        let leave = ConfChangeEntry::from_bytes(&[]).expect("decodes");
         assert!(leave.conf.leave_joint());
     }
 
     #[test]
     fn change_that_raft_would_not_check_is_refused() {
         let learner = [(ConfChangeType::AddLearnerNode, 4)];
-        let with = |break_it: fn(&mut ConfChangeV2)| {
-            let mut change = Logged::new(&learner, BTreeMap::new(), None);
-            break_it(&mut change.conf);
-            Logged::from_bytes(&change.to_bytes())
+        let with = |mutate: fn(&mut ConfChangeV2)| {
+            let mut change = ConfChangeEntry::new(&learner, BTreeMap::new(), None);
+            mutate(&mut change.conf);
+            ConfChangeEntry::from_bytes(&change.to_bytes())
         };
         assert!(with(|_| {}).is_ok());
         assert!(with(|conf| conf.transition = 9).is_err());
@@ -347,21 +347,21 @@ mod tests {
         assert!(with(|conf| conf.context = Bytes::from_static(b"\xff?")).is_err());
         assert!(with(|conf| conf.changes = vec![conf.changes[0].clone(); 100]).is_err());
         for wrong in [added(5, "a:1", 9), added(4, "", 9), added(4, "a:1", 0)] {
-            let change = Logged::new(&learner, wrong, None);
-            assert!(Logged::from_bytes(&change.to_bytes()).is_err());
+            let change = ConfChangeEntry::new(&learner, wrong, None);
+            assert!(ConfChangeEntry::from_bytes(&change.to_bytes()).is_err());
         }
-        assert!(Logged::from_bytes(b"\xff\xff").is_err());
+        assert!(ConfChangeEntry::from_bytes(b"\xff\xff").is_err());
     }
 
     #[test]
     fn refused_change_names_the_next_step() {
-        let refused = ChangeError::LosesQuorum {
+        let error = ChangeError::LosesQuorum {
             voters: 3,
             reachable: 1,
             needed: 2,
             unreachable: vec![2, 3],
         };
-        let text = refused.to_string();
+        let text = error.to_string();
         assert!(
             text.contains("start replicas 2, 3 or remove them first"),
             "{text}"

@@ -59,7 +59,7 @@ impl ProposalId {
 /// The command of a committed entry. `None` if it has none, or was proposed in another term. Raft
 /// forwards late proposals to the next leader, when their callers already know that nothing was
 /// done.
-pub fn command_of(entry: &Entry) -> Result<Option<Command>, EntryError> {
+pub fn entry_command(entry: &Entry) -> Result<Option<Command>, EntryError> {
     let is_late = ProposalId::from_bytes(&entry.context).is_some_and(|id| id.term != entry.term);
     let has_command = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();
     if has_command && !is_late {
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn snapshot_round_trip() {
-        let membership = testing::founded(1);
+        let membership = testing::initial_membership(1);
         let mut registry = Registry::new();
         let at = Position { index: 2, term: 1 };
         assert!(registry.apply(at, &register()).outcome.is_ok());
@@ -163,8 +163,8 @@ mod tests {
     fn command_of_a_newer_cluster_version_is_refused_with_what_to_do() {
         let newer = Command::SetClusterVersion(SUPPORTED + 1);
         let bytes = encode_command(&newer);
-        let refused = decode_command(&bytes).expect_err("is newer").to_string();
-        assert!(refused.contains("run the release that"), "{refused}");
+        let error = decode_command(&bytes).expect_err("is newer").to_string();
+        assert!(error.contains("run the release that"), "{error}");
     }
 
     #[test]

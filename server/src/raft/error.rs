@@ -48,7 +48,7 @@ pub enum ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeliverError {
     #[error(transparent)]
-    Refused(#[from] MessageError),
+    Rejected(#[from] MessageError),
     #[error("this replica has too many messages waiting; send it again")]
     Full,
     #[error("this replica has stopped: {reason}")]
@@ -77,7 +77,7 @@ pub enum FatalError {
     #[error(
         "the data directory does not hold what this replica had written before its disk failed (term {term}, entries up to {index}): it was emptied or replaced. Start this replica with the right directory. If that is lost, {REPLACE_REPLICA}"
     )]
-    Forgotten { term: u64, index: u64 },
+    DurableStateLost { term: u64, index: u64 },
     #[error(
         "replica {id} has stopped: its committed entries, up to {commit}, contradict the log of the leader, replica {leader}. It may have the only copy of changes that the others lost. Keep it stopped, and first save its data: `trimtab snapshot save diverged.snap --data-dir DIR`. docs/guides/disaster-recovery.md says how to get the changes back. Then {REPLACE_REPLICA}"
     )]

@@ -21,7 +21,7 @@ use super::error::{DeliverError, ProposeError};
 use super::status::ConsensusStatus;
 use crate::raft::health::Health;
 use crate::raft::raft_loop::Shared;
-use crate::raft::request::{Answer, Input, Priority};
+use crate::raft::request::{Input, Priority, ProposalResult};
 use crate::raft::storage::records::Identity;
 use crate::raft::storage::sync_times::SyncTimes;
 use crate::raft::transport::Peers;
@@ -43,7 +43,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const REVISION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Pause between two attempts to propose. It is short, because an election takes little time.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Maximum weight of callers' requests in the queue: a few rounds. More would wait too long.
 pub(super) const CALLER_INPUTS_MAX: usize = 3_072;
@@ -53,7 +53,7 @@ pub(super) const CALLER_INPUTS_MAX: usize = 3_072;
 pub(super) const READS_MAX: usize = 2;
 
 mod health;
-mod leading;
+mod leadership;
 mod members;
 pub mod sender;
 mod step;
@@ -157,7 +157,7 @@ impl Handle {
     ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
         let priority = Priority::from_commands(commands);
         if priority == Priority::Normal {
-            self.room_for(commands.len())?;
+            self.check_capacity(commands.len())?;
         }
 
         let commands = commands
@@ -165,11 +165,11 @@ impl Handle {
             .map(|command| self.encode(command))
             .collect::<Result<Vec<Bytes>, _>>()?;
 
-        let began = Instant::now();
-        let deadline = began + LEADER_TIMEOUT;
+        let started = Instant::now();
+        let deadline = started + LEADER_TIMEOUT;
         // Each result is a refusal until a leader has accepted the command.
-        let refused = |_| Err(ProposeError::NotLeader { leader: None });
-        let mut results: Vec<_> = commands.iter().map(refused).collect();
+        let rejected = |_| Err(ProposeError::NotLeader { leader: None });
+        let mut results: Vec<_> = commands.iter().map(rejected).collect();
         // The positions of the commands that no leader has accepted yet.
         let mut unaccepted: Vec<usize> = (0..commands.len()).collect();
 
@@ -178,12 +178,12 @@ impl Handle {
                 .iter()
                 .map(|position| commands[*position].clone())
                 .collect();
-            let answers = match self.submit(batch, priority, deadline).await {
-                Ok(answers) => answers,
+            let responses = match self.submit(batch, priority, deadline).await {
+                Ok(responses) => responses,
                 Err(error) => break error,
             };
-            for (position, answer) in unaccepted.iter().zip(answers) {
-                results[*position] = answer;
+            for (position, response) in unaccepted.iter().zip(responses) {
+                results[*position] = response;
             }
 
             // After `NotLeader` a command has had no effect, so it is safe to propose it again to
@@ -192,7 +192,7 @@ impl Handle {
                 matches!(results[*position], Err(ProposeError::NotLeader { .. }))
             });
             if unaccepted.is_empty() {
-                let seconds = began.elapsed().as_secs_f64();
+                let seconds = started.elapsed().as_secs_f64();
                 self.inner.commit_seconds.observe(seconds);
                 return Ok(results);
             }
@@ -200,7 +200,7 @@ impl Handle {
             if Instant::now() >= deadline {
                 break self.unavailable();
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         };
 
         // If some commands have a result already, the error applies only to the others.
@@ -220,13 +220,13 @@ impl Handle {
     ///
     /// When this replica does not lead, or the result is not known. The lessor proposes it again.
     pub async fn propose_expiry(&self, command: &Command) -> Result<Outcome, ProposeError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.queue(
             Input::ExpireLeases(self.encode(command)?, reply),
             Priority::High,
         )?;
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
-        self.await_outcome(deadline, answer).await
+        self.await_outcome(deadline, response).await
     }
 
     /// The outcome that a command would have now, on a state no older than this call. Changes
@@ -251,9 +251,9 @@ impl Handle {
     }
 
     async fn barrier(&self, priority: Priority) -> Result<u64, ProposeError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.queue(Input::Read(reply), priority)?;
-        match timeout(READ_TIMEOUT, answer).await {
+        match timeout(READ_TIMEOUT, response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(self.stopped()),
             Err(_) => Err(self.unavailable()),
@@ -295,7 +295,7 @@ impl Handle {
     /// Checks that this number of changes of instances would be accepted now. Called before a
     /// request is parsed. Otherwise an overloaded replica would spend its time on requests that it
     /// refuses.
-    pub fn room_for(&self, changes: usize) -> Result<(), ProposeError> {
+    pub fn check_capacity(&self, changes: usize) -> Result<(), ProposeError> {
         let waiting = self.inner.shared.caller_inputs.load(Ordering::Relaxed);
         if waiting + changes <= CALLER_INPUTS_MAX {
             Ok(())
@@ -310,7 +310,7 @@ impl Handle {
         let mut input = Input::Stop;
         while let Err(TrySendError::Full(returned)) = self.inner.inputs.try_send(input) {
             input = returned;
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
         self.inner.stopped.cancelled().await;
     }
@@ -326,23 +326,23 @@ impl Handle {
         self.await_leader(leader_deadline).await?;
 
         let mut proposals = Vec::with_capacity(commands.len());
-        let mut answers = Vec::with_capacity(commands.len());
+        let mut responses = Vec::with_capacity(commands.len());
         for command in commands {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             proposals.push((command, reply));
-            answers.push(answer);
+            responses.push(response);
         }
 
         let input = match priority {
             Priority::Normal => Input::Propose(proposals),
-            Priority::High => Input::ProposeFirst(proposals),
+            Priority::High => Input::ProposePriority(proposals),
         };
         self.queue(input, priority)?;
 
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
-        let mut results = Vec::with_capacity(answers.len());
-        for answer in answers {
-            match self.await_outcome(deadline, answer).await {
+        let mut results = Vec::with_capacity(responses.len());
+        for response in responses {
+            match self.await_outcome(deadline, response).await {
                 // The Raft thread gives these errors to all commands of an input or to none, so the
                 // first one stands for the whole batch.
                 Err(error @ (ProposeError::Overloaded { .. } | ProposeError::Halted { .. })) => {
@@ -359,10 +359,10 @@ impl Handle {
     async fn await_outcome(
         &self,
         deadline: Instant,
-        answer: oneshot::Receiver<Result<Answer, ProposeError>>,
+        response: oneshot::Receiver<Result<ProposalResult, ProposeError>>,
     ) -> Result<Outcome, ProposeError> {
-        match timeout_at(deadline, answer).await {
-            Ok(Ok(answer)) => answer?.result.map_err(ProposeError::Rejected),
+        match timeout_at(deadline, response).await {
+            Ok(Ok(response)) => response?.result.map_err(ProposeError::Rejected),
             // The channel was dropped without an answer, so the Raft thread has stopped before it
             // took the request from the queue.
             Ok(Err(_)) => Err(self.stopped()),
@@ -437,17 +437,17 @@ impl Handle {
 
     fn stopped(&self) -> ProposeError {
         ProposeError::Stopped {
-            reason: self.why_stopped(),
+            reason: self.stop_reason(),
         }
     }
 
     fn not_delivered(&self) -> DeliverError {
         DeliverError::Stopped {
-            reason: self.why_stopped(),
+            reason: self.stop_reason(),
         }
     }
 
-    fn why_stopped(&self) -> String {
+    fn stop_reason(&self) -> String {
         let fatal = self.inner.status.borrow().fatal.clone();
         fatal.unwrap_or_else(|| "it is shutting down".to_owned())
     }
@@ -458,13 +458,13 @@ impl Handle {
         let status = self.inner.status.borrow().clone();
         let table = peers.table().borrow().clone();
 
-        let silent: Vec<String> = peers
+        let unresponsive: Vec<String> = peers
             .ids()
             .into_iter()
-            .filter(|id| !table.get(id).is_some_and(PeerState::is_answering))
+            .filter(|id| !table.get(id).is_some_and(PeerState::is_responsive))
             .map(|id| id.to_string())
             .collect();
-        let others = match silent.as_slice() {
+        let others = match unresponsive.as_slice() {
             [] => format!("the replicas elect a leader in term {}", status.term),
             [id] => format!("replica {id} does not answer"),
             several => format!("replicas {} do not answer", several.join(", ")),

@@ -26,7 +26,7 @@ impl Health {
     }
 
     /// Whether this replica gets no changes, so that callers should look for one that does.
-    pub fn is_cut_off(&self) -> bool {
+    pub fn is_isolated(&self) -> bool {
         self.has_no_quorum || self.serving != Serving::Yes
     }
 }

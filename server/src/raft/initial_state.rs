@@ -10,37 +10,37 @@ use trimtab_registry::state::Registry;
 use super::entry::encode_state;
 use super::membership::{Member, Membership};
 use crate::raft::storage::records::LogPosition;
-use crate::raft::storage::recovery::Saved;
+use crate::raft::storage::recovery::PersistedState;
 
 /// The first state of a founder: a snapshot at index 1, term 1, with all founders as voters and an
 /// empty registry. All founders have the same one, so their logs match from the start.
-pub fn founding(founders: &BTreeMap<u64, Member>) -> Saved {
+pub fn bootstrap_state(initial_members: &BTreeMap<u64, Member>) -> PersistedState {
     let mut registry = Registry::new();
     registry.skip(Position { index: 1, term: 1 });
-    founded_with(founders, &registry, 0)
+    bootstrap_state_with(initial_members, &registry, 0)
 }
 
-/// As [`founding`], with the registry of a snapshot from the cluster `restored_from`, at its
+/// As [`bootstrap_state`], with the registry of a snapshot from the cluster `restored_from`, at its
 /// position.
-pub fn founded_with(
-    founders: &BTreeMap<u64, Member>,
+pub fn bootstrap_state_with(
+    initial_members: &BTreeMap<u64, Member>,
     registry: &Registry,
     restored_from: u64,
-) -> Saved {
+) -> PersistedState {
     let at = registry.applied();
-    let membership = Membership::founded_by(founders, restored_from);
+    let membership = Membership::new(initial_members, restored_from);
     let data = encode_state(&membership, registry);
     let voters = ConfState {
-        voters: founders.keys().copied().collect(),
+        voters: initial_members.keys().copied().collect(),
         ..ConfState::default()
     };
-    Saved {
+    PersistedState {
         hard_state: HardState {
             term: at.term,
             commit: at.index,
             ..HardState::default()
         },
-        snapshot: snapshot_of(at, voters, data),
+        snapshot: build_snapshot(at, voters, data),
         base: LogPosition {
             index: at.index,
             term: at.term,
@@ -51,8 +51,8 @@ pub fn founded_with(
 
 /// The first state of a replica that was added to a running cluster. It is empty, and without
 /// voters. The leader sends a snapshot.
-pub fn joining() -> Saved {
-    Saved {
+pub fn join_state() -> PersistedState {
+    PersistedState {
         hard_state: HardState::default(),
         snapshot: Snapshot::default(),
         base: LogPosition { index: 0, term: 0 },
@@ -61,7 +61,7 @@ pub fn joining() -> Saved {
 }
 
 /// A snapshot of the log up to `at`.
-fn snapshot_of(at: Position, members: ConfState, data: Bytes) -> Snapshot {
+fn build_snapshot(at: Position, members: ConfState, data: Bytes) -> Snapshot {
     let mut snapshot = Snapshot {
         data,
         ..Snapshot::default()

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use super::membership::names;
+use super::membership::contains_member;
 use crate::raft::storage::records::LogPosition;
 
 /// The approximate cost of an entry beyond its data, in bytes.
@@ -32,7 +32,7 @@ pub struct Log {
     /// before that entry.
     joined: BTreeMap<u64, u64>,
     /// A member needs a newer snapshot than the latest one. Set while the library reads the log.
-    is_newer_wanted: Cell<bool>,
+    needs_newer_snapshot: Cell<bool>,
 }
 
 impl Log {
@@ -51,7 +51,7 @@ impl Log {
             base,
             entries: entries.into_iter().map(copied).collect(),
             joined: BTreeMap::new(),
-            is_newer_wanted: Cell::new(false),
+            needs_newer_snapshot: Cell::new(false),
         }
     }
 
@@ -79,8 +79,8 @@ impl Log {
     }
 
     /// Whether a member needs a newer snapshot than the latest one.
-    pub fn is_newer_wanted(&self) -> bool {
-        self.is_newer_wanted.get()
+    pub fn needs_newer_snapshot(&self) -> bool {
+        self.needs_newer_snapshot.get()
     }
 
     /// Appends durable entries. They replace all entries from the index of the first one on.
@@ -110,13 +110,13 @@ impl Log {
     /// Sets a newer snapshot of this replica, and removes the entries up to `base`.
     pub fn compact(&mut self, snapshot: SnapshotMetadata, snapshot_bytes: u64, base: LogPosition) {
         let removed = base.index.saturating_sub(self.base.index);
-        let cut = usize::try_from(removed).unwrap_or(usize::MAX);
-        self.entries.drain(..cut.min(self.entries.len()));
+        let count = usize::try_from(removed).unwrap_or(usize::MAX);
+        self.entries.drain(..count.min(self.entries.len()));
 
         self.base = base;
         self.snapshot.metadata = Some(snapshot);
         self.snapshot_bytes = snapshot_bytes;
-        self.is_newer_wanted.set(false);
+        self.needs_newer_snapshot.set(false);
     }
 
     /// The term of the entry at `index`, if it is known.
@@ -132,11 +132,11 @@ impl Log {
 
     /// The position up to which the log can be cut after a snapshot of `applied`. At most `entries`
     /// and `bytes` before the snapshot are kept.
-    pub fn cut_before(&self, applied: u64, entries: u64, bytes: u64) -> Option<LogPosition> {
+    pub fn compaction_point(&self, applied: u64, entries: u64, bytes: u64) -> Option<LogPosition> {
         let mut index = applied;
         let mut kept_bytes = 0;
         while index > self.base.index && applied - index < entries {
-            kept_bytes += size_of(self.entry(index)?);
+            kept_bytes += entry_size(self.entry(index)?);
             if kept_bytes > bytes {
                 break;
             }
@@ -151,7 +151,7 @@ impl Log {
         let first = (index + 1).max(self.first());
         (first..=self.last())
             .filter_map(|index| self.entry(index))
-            .map(size_of)
+            .map(entry_size)
             .sum()
     }
 
@@ -186,7 +186,7 @@ impl raft::Storage for Log {
         let mut taken = Vec::new();
         for index in low..high {
             let entry = self.entry(index).ok_or(StorageError::Unavailable)?;
-            size = size.saturating_add(size_of(entry));
+            size = size.saturating_add(entry_size(entry));
             // At least one entry is returned. Otherwise the log could not advance.
             if size > max_size && !taken.is_empty() {
                 break;
@@ -222,10 +222,11 @@ impl raft::Storage for Log {
         // before the receiver was added may name a former owner of the same id. In both cases Raft
         // must wait until a newer snapshot is taken.
         let joined = self.joined.get(&to).copied().unwrap_or(u64::MAX);
-        let suits_receiver = metadata.index >= joined && names(metadata.get_conf_state(), to);
+        let includes_receiver =
+            metadata.index >= joined && contains_member(metadata.get_conf_state(), to);
 
-        if metadata.index < request_index || !suits_receiver {
-            self.is_newer_wanted.set(true);
+        if metadata.index < request_index || !includes_receiver {
+            self.needs_newer_snapshot.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         }
         Ok(self.snapshot.clone())
@@ -238,7 +239,7 @@ fn without_data(mut snapshot: Snapshot) -> (Snapshot, u64) {
 }
 
 /// The size of an entry for the limits of messages and logs, in bytes.
-pub fn size_of(entry: &Entry) -> u64 {
+pub fn entry_size(entry: &Entry) -> u64 {
     ENTRY_OVERHEAD_BYTES + (entry.data.len() + entry.context.len()) as u64
 }
 
@@ -318,15 +319,15 @@ mod tests {
     fn compaction_keeps_some_entries_for_slow_followers() {
         let mut log = log();
         assert_eq!(
-            log.cut_before(9, 2, 1000),
+            log.compaction_point(9, 2, 1000),
             Some(LogPosition { index: 7, term: 2 })
         );
         assert_eq!(
-            log.cut_before(9, 9, 1000),
+            log.compaction_point(9, 9, 1000),
             Some(LogPosition { index: 4, term: 1 })
         );
         assert_eq!(
-            log.cut_before(9, 9, 50),
+            log.compaction_point(9, 9, 50),
             Some(LogPosition { index: 8, term: 2 })
         );
         let metadata = snapshot(9, 2).get_metadata().clone();
@@ -355,12 +356,12 @@ mod tests {
         // Another replica had its id before.
         log.set_joined([(1, 1), (2, 7)].into_iter());
         let unavailable = StorageError::SnapshotTemporarilyUnavailable;
-        assert!(!log.is_newer_wanted());
+        assert!(!log.needs_newer_snapshot());
         assert_eq!(log.snapshot(0, 2), Err(unavailable.into()));
-        assert!(log.is_newer_wanted());
+        assert!(log.needs_newer_snapshot());
         let metadata = snapshot(8, 2).get_metadata().clone();
         log.compact(metadata, 0, LogPosition { index: 7, term: 2 });
-        assert!(!log.is_newer_wanted());
+        assert!(!log.needs_newer_snapshot());
         assert!(log.snapshot(0, 2).is_ok());
     }
 

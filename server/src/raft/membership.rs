@@ -122,12 +122,12 @@ struct Removed {
 impl Membership {
     /// The founders. They are members from the first entry on. `restored_from` is the cluster whose
     /// snapshot they start with, or 0.
-    pub fn founded_by(founders: &BTreeMap<u64, Member>, restored_from: u64) -> Self {
+    pub fn new(initial_members: &BTreeMap<u64, Member>, restored_from: u64) -> Self {
         let mut membership = Self {
             restored_from,
             ..Self::default()
         };
-        for (id, member) in founders {
+        for (id, member) in initial_members {
             membership.add(*id, member.clone(), 1);
         }
         membership
@@ -203,7 +203,7 @@ impl Membership {
         }
 
         let ids: Vec<u64> = self.members.keys().copied().collect();
-        for id in ids.into_iter().filter(|id| !names(conf, *id)) {
+        for id in ids.into_iter().filter(|id| !contains_member(conf, *id)) {
             if let Some(entry) = self.members.remove(&id) {
                 let Member { address, disk_id } = entry.member;
                 self.removed.push(Removed {
@@ -223,14 +223,15 @@ impl Membership {
     }
 
     /// The contradiction between these members and those that Raft counts, if there is one.
-    pub(super) fn flaw(&self, conf: &ConfState) -> Option<String> {
+    pub(super) fn violation(&self, conf: &ConfState) -> Option<String> {
         if let Some(id) = all_ids(conf).find(|id| self.get(*id).is_none()) {
             return Some(format!("replica {id} has no address"));
         }
-        if let Some(id) = self.members.keys().find(|id| !names(conf, **id)) {
+        if let Some(id) = self.members.keys().find(|id| !contains_member(conf, **id)) {
             return Some(format!("replica {id} neither votes nor learns"));
         }
-        self.iter().find_map(|(id, member)| member_flaw(id, member))
+        self.iter()
+            .find_map(|(id, member)| member_violation(id, member))
     }
 }
 
@@ -265,7 +266,7 @@ impl Members {
 }
 
 /// Why this member is invalid, if it is.
-pub(super) fn member_flaw(id: u64, member: &Member) -> Option<String> {
+pub(super) fn member_violation(id: u64, member: &Member) -> Option<String> {
     if id == 0 || member.disk_id == 0 {
         return Some(format!(
             "replica {id} with data directory {:016x}: both are above 0",
@@ -279,8 +280,8 @@ pub(super) fn member_flaw(id: u64, member: &Member) -> Option<String> {
 }
 
 /// Whether Raft counts this replica as a voter or learner, in the old or the new configuration.
-pub(super) fn names(conf: &ConfState, id: u64) -> bool {
-    all_ids(conf).any(|named| named == id)
+pub(super) fn contains_member(conf: &ConfState, id: u64) -> bool {
+    all_ids(conf).any(|member_id| member_id == id)
 }
 
 fn all_ids(conf: &ConfState) -> impl Iterator<Item = u64> + '_ {
@@ -289,7 +290,7 @@ fn all_ids(conf: &ConfState) -> impl Iterator<Item = u64> + '_ {
 }
 
 /// Why Raft would panic if it started with these members.
-pub(super) fn conf_state_flaw(conf: &ConfState) -> Option<&'static str> {
+pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
     let lists = [
         &conf.voters,
         &conf.learners,
@@ -328,9 +329,9 @@ pub(super) fn conf_state_flaw(conf: &ConfState) -> Option<&'static str> {
 
 /// The id of the cluster: a hash (XXH3-64) of the founders' ids and disk ids. Never 0. Disk ids are
 /// random, so no two clusters have the same id.
-pub fn cluster_id(founders: &BTreeMap<u64, Member>) -> u64 {
-    let mut bytes = Vec::with_capacity(founders.len() * 16);
-    for (id, member) in founders {
+pub fn cluster_id(initial_members: &BTreeMap<u64, Member>) -> u64 {
+    let mut bytes = Vec::with_capacity(initial_members.len() * 16);
+    for (id, member) in initial_members {
         bytes.extend_from_slice(&id.to_le_bytes());
         bytes.extend_from_slice(&member.disk_id.to_le_bytes());
     }
@@ -348,7 +349,7 @@ mod tests {
         }
     }
 
-    fn founders(list: &[(u64, u64)]) -> BTreeMap<u64, Member> {
+    fn initial_members(list: &[(u64, u64)]) -> BTreeMap<u64, Member> {
         let members = list.iter().map(|(id, disk)| (*id, member(*disk)));
         members.collect()
     }
@@ -371,13 +372,13 @@ mod tests {
 
     #[test]
     fn cluster_id_depends_only_on_the_founders_ids_and_disks() {
-        let of = |list: &[(u64, u64)]| cluster_id(&founders(list));
+        let of = |list: &[(u64, u64)]| cluster_id(&initial_members(list));
         let one = of(&[(1, 7), (2, 8)]);
         assert_eq!(one, of(&[(2, 8), (1, 7)]));
         assert_ne!(one, of(&[(1, 7), (2, 9)]));
         assert_ne!(one, of(&[(1, 7), (3, 8)]));
         assert_ne!(one, of(&[(1, 7)]));
-        let mut moved = founders(&[(1, 7), (2, 8)]);
+        let mut moved = initial_members(&[(1, 7), (2, 8)]);
         moved.insert(
             2,
             Member {
@@ -390,11 +391,11 @@ mod tests {
 
     #[test]
     fn removed_disk_is_remembered_and_its_replica_id_can_be_reused() {
-        let mut membership = Membership::founded_by(&founders(&[(1, 11), (2, 12)]), 0);
+        let mut membership = Membership::new(&initial_members(&[(1, 11), (2, 12)]), 0);
         membership.apply(5, BTreeMap::new(), &conf(&[1], &[]));
         assert!(membership.was_removed(12));
         assert!(membership.is_former_member(2));
-        membership.apply(6, founders(&[(2, 22)]), &conf(&[1], &[2]));
+        membership.apply(6, initial_members(&[(2, 22)]), &conf(&[1], &[2]));
         assert!(membership.has(2, 22));
         assert!(!membership.has(2, 12));
         assert!(membership.was_removed(12));
@@ -410,9 +411,9 @@ mod tests {
 
     #[test]
     fn number_of_remembered_removed_disks_is_limited() {
-        let mut membership = Membership::founded_by(&founders(&[(1, 11)]), 0);
+        let mut membership = Membership::new(&initial_members(&[(1, 11)]), 0);
         for disk in 100..200 {
-            membership.apply(disk, founders(&[(2, disk)]), &conf(&[1], &[2]));
+            membership.apply(disk, initial_members(&[(2, disk)]), &conf(&[1], &[2]));
             membership.apply(disk, BTreeMap::new(), &conf(&[1], &[]));
         }
         assert!(!membership.was_removed(135));
@@ -422,12 +423,12 @@ mod tests {
 
     #[test]
     fn members_without_address_or_role_are_refused() {
-        let membership = Membership::founded_by(&founders(&[(1, 11), (2, 12)]), 0);
-        assert_eq!(membership.flaw(&conf(&[1], &[2])), None);
-        assert!(membership.flaw(&conf(&[1], &[])).is_some());
-        assert!(membership.flaw(&conf(&[1, 2, 3], &[])).is_some());
-        let nowhere = Membership::founded_by(&founders(&[(1, 0)]), 0);
-        assert!(nowhere.flaw(&conf(&[1], &[])).is_some());
+        let membership = Membership::new(&initial_members(&[(1, 11), (2, 12)]), 0);
+        assert_eq!(membership.violation(&conf(&[1], &[2])), None);
+        assert!(membership.violation(&conf(&[1], &[])).is_some());
+        assert!(membership.violation(&conf(&[1, 2, 3], &[])).is_some());
+        let nowhere = Membership::new(&initial_members(&[(1, 0)]), 0);
+        assert!(nowhere.violation(&conf(&[1], &[])).is_some());
     }
 
     #[test]
@@ -438,10 +439,10 @@ mod tests {
             conf.learners_next = vec![4];
             conf.auto_leave = true;
             change(&mut conf);
-            conf_state_flaw(&conf)
+            conf_state_violation(&conf)
         };
         assert_eq!(joint(|_| {}), None);
-        assert_eq!(conf_state_flaw(&conf(&[1], &[2])), None);
+        assert_eq!(conf_state_violation(&conf(&[1], &[2])), None);
         for change in [
             |conf: &mut ConfState| conf.voters.clear(),
             |conf: &mut ConfState| conf.voters.push(1),

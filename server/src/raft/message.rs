@@ -6,9 +6,9 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::entry::{COMMAND_BYTES_MAX, ProposalId, decode_command};
-use super::membership::{conf_state_flaw, names};
-use crate::raft::conf_change::Logged;
-use crate::raft::storage::recovery::Saved;
+use super::membership::{conf_state_violation, contains_member};
+use crate::raft::conf_change::ConfChangeEntry;
+use crate::raft::storage::recovery::PersistedState;
 
 /// Maximum number of entries in one message. Senders limit the bytes. This limit bounds the memory
 /// that a faulty sender can use.
@@ -28,7 +28,7 @@ pub enum MessageError {
     #[error(
         "the message is for replica {id} with data directory {found:016x}, this one has {expected:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {id}`"
     )]
-    OtherDisk { id: u64, found: u64, expected: u64 },
+    DiskMismatch { id: u64, found: u64, expected: u64 },
     #[error(
         "replica {from} is not another member of this cluster, as far as this replica and the members that it knows can tell"
     )]
@@ -36,7 +36,7 @@ pub enum MessageError {
     #[error(
         "replica {from} is known with another data directory than {disk_id:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {from}`"
     )]
-    Impostor { from: u64, disk_id: u64 },
+    SenderDiskMismatch { from: u64, disk_id: u64 },
     #[error("message type {found} is not one that replicas send each other")]
     Kind { found: i32 },
     #[error("entry {index} has type {found}, which this version does not know")]
@@ -74,7 +74,7 @@ fn check_entry(entry: &Entry) -> Result<(), MessageError> {
     let index = entry.index;
     match EntryType::try_from(entry.entry_type) {
         Ok(EntryType::EntryNormal) => Ok(()),
-        Ok(EntryType::EntryConfChangeV2) => match Logged::from_bytes(&entry.data) {
+        Ok(EntryType::EntryConfChangeV2) => match ConfChangeEntry::from_bytes(&entry.data) {
             Ok(_) => Ok(()),
             Err(error) => Err(MessageError::Change {
                 index,
@@ -91,7 +91,7 @@ fn check_entry(entry: &Entry) -> Result<(), MessageError> {
 }
 
 /// Checks the entries of a log that was read from disk.
-pub fn check_entries(saved: &Saved) -> Result<(), MessageError> {
+pub fn check_entries(saved: &PersistedState) -> Result<(), MessageError> {
     saved.entries.iter().try_for_each(check_entry)
 }
 
@@ -113,17 +113,17 @@ fn peer_kind(found: i32) -> Result<MessageType, MessageError> {
 }
 
 fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError> {
-    let flaw = match kind {
-        MessageType::MsgPropose => proposal_flaw(message),
-        MessageType::MsgAppend => append_flaw(message),
-        MessageType::MsgSnapshot => snapshot_flaw(message),
+    let violation = match kind {
+        MessageType::MsgPropose => proposal_violation(message),
+        MessageType::MsgAppend => append_violation(message),
+        MessageType::MsgSnapshot => snapshot_violation(message),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
             (message.entries.len() != 1).then(|| "it carries one entry, the read's id".to_owned())
         }
         _ => (!message.entries.is_empty()).then(|| "it carries no entries".to_owned()),
     };
 
-    match flaw.or_else(|| term_flaw(kind, message)) {
+    match violation.or_else(|| term_violation(kind, message)) {
         None => Ok(()),
         Some(rule) => Err(MessageError::Malformed {
             kind: kind_name(kind),
@@ -134,7 +134,7 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
 }
 
 /// Proposals and read requests have no term. All other messages have one.
-fn term_flaw(kind: MessageType, message: &Message) -> Option<String> {
+fn term_violation(kind: MessageType, message: &Message) -> Option<String> {
     let needs_term = !matches!(kind, MessageType::MsgPropose | MessageType::MsgReadIndex);
     let has_term = message.term != 0;
     (has_term != needs_term).then(|| format!("it cannot have term {}", message.term))
@@ -142,7 +142,7 @@ fn term_flaw(kind: MessageType, message: &Message) -> Option<String> {
 
 /// Checks that all replicas can apply the commands of a proposal. A committed entry that cannot be
 /// decoded would stop all of them.
-fn proposal_flaw(message: &Message) -> Option<String> {
+fn proposal_violation(message: &Message) -> Option<String> {
     if !(1..=ENTRIES_PER_MESSAGE_MAX).contains(&message.entries.len()) {
         return Some(format!("it carries {} commands", message.entries.len()));
     }
@@ -162,7 +162,7 @@ fn proposal_flaw(message: &Message) -> Option<String> {
     })
 }
 
-fn append_flaw(message: &Message) -> Option<String> {
+fn append_violation(message: &Message) -> Option<String> {
     if message.entries.len() > ENTRIES_PER_MESSAGE_MAX {
         return Some(format!(
             "{} entries are more than {ENTRIES_PER_MESSAGE_MAX}",
@@ -188,7 +188,7 @@ fn append_flaw(message: &Message) -> Option<String> {
     None
 }
 
-fn snapshot_flaw(message: &Message) -> Option<String> {
+fn snapshot_violation(message: &Message) -> Option<String> {
     let Some(metadata) = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()) else {
         return Some("it carries a snapshot with its metadata".to_owned());
     };
@@ -202,10 +202,10 @@ fn snapshot_flaw(message: &Message) -> Option<String> {
     let Some(members) = metadata.conf_state.as_ref() else {
         return Some("the snapshot names its members".to_owned());
     };
-    if let Some(flaw) = conf_state_flaw(members) {
-        return Some(format!("the snapshot {flaw}"));
+    if let Some(violation) = conf_state_violation(members) {
+        return Some(format!("the snapshot {violation}"));
     }
-    (!names(members, message.to)).then(|| "the snapshot names its receiver".to_owned())
+    (!contains_member(members, message.to)).then(|| "the snapshot names its receiver".to_owned())
 }
 
 fn kind_name(kind: MessageType) -> &'static str {

@@ -16,22 +16,22 @@ use raft::{INVALID_ID, RawNode, Ready, SnapshotStatus, StateRole};
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 
-use self::own_progress::OwnProgress;
+use self::local_progress::LocalProgress;
 use super::config::{DEFAULT_ELECTION_TIMEOUT, ReplicaConfig, raft_config, ticks_in};
-use super::entry::{EntryError, ProposalId, State, command_of, decode_state, malformed};
+use super::entry::{EntryError, ProposalId, State, decode_state, entry_command, malformed};
 use super::error::FatalError;
-use super::log::{Log, size_of};
+use super::log::{Log, entry_size};
 use super::log_hashes::LogHashes;
 use super::logger;
-use super::membership::{Member, Members, Membership, conf_state_flaw};
+use super::membership::{Member, Members, Membership, conf_state_violation};
 use super::message::MessageError;
 use super::snapshot::SnapshotJob;
 use super::status::Role;
 use crate::raft::peer_activity::PeerActivity;
 use crate::raft::ready::{
-    AppliedProposal, Batch, Compaction, Effects, NotProposed, Save, StepError,
+    AppliedProposal, Batch, Compaction, Effects, ProposalDropped, Save, StepError,
 };
-use crate::raft::storage::recovery::Saved;
+use crate::raft::storage::recovery::PersistedState;
 
 /// A snapshot is taken when the log since the last one has this size, in bytes, whatever the number
 /// of entries. It bounds memory, disk use and the time of a restart.
@@ -50,7 +50,7 @@ mod conf_change;
 mod divergence;
 mod fast_election;
 mod follower_progress;
-mod own_progress;
+mod local_progress;
 mod snapshots;
 
 use conf_change::UnconfirmedChange;
@@ -74,7 +74,7 @@ pub struct Replica {
     peer_activity: PeerActivity,
     snapshot_count: u64,
     trailing_entries: u64,
-    own_progress: OwnProgress,
+    local_progress: LocalProgress,
     /// The newest hard state. A new commit index alone usually causes no write, so the commit index
     /// on disk may lag. But every write of entries includes the hard state. A replica that restarts
     /// with a change of members in its log must know that the change before it was committed.
@@ -87,13 +87,13 @@ pub struct Replica {
     messages_awaiting_commit: Vec<Message>,
     /// Whether the next batch must write the commit index, because a change of members was
     /// committed after the last write.
-    owes_commit: bool,
+    must_save_commit: bool,
     /// A change of members that this leader has applied, and that a majority may not know of yet.
     unconfirmed_change: Option<UnconfirmedChange>,
     /// Set from the end of the leader's process until another leader is known.
     fast_election: Option<FastElection>,
     /// The last term in which this replica knew a leader, or the term in which it started.
-    last_led_term: u64,
+    last_term_with_leader: u64,
     /// The batch that the caller is saving. `None` between rounds.
     round: Option<Round>,
     /// The decoded content of the last snapshot message, until Raft installs or ignores it.
@@ -115,7 +115,7 @@ struct Round {
 impl Replica {
     /// Creates a replica from its restored state. Committed entries after the snapshot are applied
     /// in its first rounds.
-    pub fn new(config: &ReplicaConfig, restored: Saved) -> Result<Self, FatalError> {
+    pub fn new(config: &ReplicaConfig, restored: PersistedState) -> Result<Self, FatalError> {
         let index = restored.snapshot.get_metadata().index;
         let unusable = |error: EntryError| FatalError::Snapshot {
             index,
@@ -153,14 +153,14 @@ impl Replica {
             peer_activity: PeerActivity::new(config.election_ticks),
             snapshot_count: config.snapshot_count.max(1),
             trailing_entries: config.trailing_entries,
-            own_progress: OwnProgress::default(),
+            local_progress: LocalProgress::default(),
             saved_commit: hard_state.commit,
             hard_state,
             messages_awaiting_commit: Vec::new(),
-            owes_commit: false,
+            must_save_commit: false,
             unconfirmed_change: None,
             fast_election: None,
-            last_led_term: hard_state.term,
+            last_term_with_leader: hard_state.term,
             round: None,
             received_snapshot: None,
             role_state,
@@ -169,7 +169,7 @@ impl Replica {
         };
 
         replica.set_membership(state.membership);
-        replica.must_be_member()?;
+        replica.check_membership()?;
         Ok(replica)
     }
 
@@ -177,11 +177,11 @@ impl Replica {
     pub fn tick(&mut self) {
         self.peer_activity.tick();
         self.node.tick();
-        self.hurry_without_leader();
+        self.accelerate_election();
         self.tick_fast_election();
         self.divergence.tick();
         self.ticks_to_snapshot = self.ticks_to_snapshot.saturating_sub(1);
-        self.tick_own_progress();
+        self.tick_local_progress();
         self.tick_follower_progress();
     }
 
@@ -189,12 +189,12 @@ impl Replica {
     /// such as after its start, has no reason to wait that long. So it gets additional ticks, and
     /// starts an election about as soon as it does with the default timeout. Votes on slow disks
     /// need more time, so each term without a leader halves the speed.
-    fn hurry_without_leader(&mut self) {
+    fn accelerate_election(&mut self) {
         if self.node.raft.leader_id != INVALID_ID {
-            self.last_led_term = self.term();
+            self.last_term_with_leader = self.term();
         }
 
-        let leaderless_terms = self.term().saturating_sub(self.last_led_term);
+        let leaderless_terms = self.term().saturating_sub(self.last_term_with_leader);
         let full_speed = self.node.raft.election_timeout() / ticks_in(DEFAULT_ELECTION_TIMEOUT);
         // A shift by the width of the type or more would overflow.
         let halvings = leaderless_terms.min(u64::from(usize::BITS - 1));
@@ -308,10 +308,10 @@ impl Replica {
         let kind = message.get_msg_type();
         if member.disk_id != disk_id {
             // A leader or candidate may have replaced the known member while this replica was away.
-            if counts_from_any_sender(kind) {
+            if is_accepted_from_any_sender(kind) {
                 return Ok(());
             }
-            return Err(MessageError::Impostor { from, disk_id });
+            return Err(MessageError::SenderDiskMismatch { from, disk_id });
         }
 
         // A request for a vote does not make its sender active. The sender has no leader, perhaps
@@ -328,12 +328,12 @@ impl Replica {
     /// # Errors
     ///
     /// When no leader is known, or too many bytes are uncommitted. Then no command was taken.
-    pub fn propose(&mut self, commands: Vec<(ProposalId, Bytes)>) -> Result<(), NotProposed> {
+    pub fn propose(&mut self, commands: Vec<(ProposalId, Bytes)>) -> Result<(), ProposalDropped> {
         if commands.is_empty() {
             return Ok(());
         }
         if self.leader_id() == INVALID_ID || self.node.raft.lead_transferee.is_some() {
-            return Err(NotProposed::NoLeader);
+            return Err(ProposalDropped::NoLeader);
         }
 
         let entries: Vec<Entry> = commands
@@ -349,7 +349,7 @@ impl Replica {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.id();
         message.set_entries(entries);
-        self.node.step(message).map_err(|_| NotProposed::Full)
+        self.node.step(message).map_err(|_| ProposalDropped::Full)
     }
 
     /// Requests the index that a linearizable read must wait for. Raft may drop the request
@@ -396,7 +396,7 @@ impl Replica {
 
     /// The message by which a leader that must stop makes its successor start an election at once.
     /// `None` if this replica does not lead or has no successor.
-    pub fn resignation(&self) -> Option<Message> {
+    pub fn timeout_now(&self) -> Option<Message> {
         if self.role() != Role::Leader {
             return None;
         }
@@ -477,7 +477,7 @@ impl Replica {
 
     /// Whether this replica leads and has applied an entry of its own term. Then it has applied
     /// everything that was committed before.
-    pub fn leads_up_to_date(&self) -> bool {
+    pub fn is_caught_up_leader(&self) -> bool {
         self.role() == Role::Leader && self.registry.applied().term == self.term()
     }
 }
@@ -488,7 +488,7 @@ impl Replica {
 /// A vote names the candidate's id. So one term may have two votes for two replicas that had the
 /// same id one after the other. The first of them lacks the entry that added the second. That entry
 /// is committed when the second asks for votes, so the first cannot win.
-pub fn counts_from_any_sender(kind: MessageType) -> bool {
+pub fn is_accepted_from_any_sender(kind: MessageType) -> bool {
     matches!(
         kind,
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
@@ -508,7 +508,7 @@ struct RoleState {
     role: Role,
     term: u64,
     leader_id: u64,
-    leads_up_to_date: bool,
+    is_caught_up_leader: bool,
 }
 
 fn role_of(state: StateRole) -> Role {
@@ -525,7 +525,7 @@ fn role_state(node: &RawNode<Log>) -> RoleState {
         role: role_of(raft.state),
         term: raft.term,
         leader_id: raft.leader_id,
-        leads_up_to_date: false,
+        is_caught_up_leader: false,
     }
 }
 

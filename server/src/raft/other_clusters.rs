@@ -12,7 +12,7 @@ use trimtab_registry::state::Registry;
 use crate::raft::membership::ADDRESS_BYTES_MAX;
 
 /// How long a detected message counts. Members repeat theirs at least once a second.
-const COUNTS_FOR: Duration = Duration::from_secs(60);
+const RECENT_WINDOW: Duration = Duration::from_secs(60);
 
 /// A member of another cluster that sends Raft messages to this replica.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -76,12 +76,12 @@ pub fn is_in_use(registry: &Registry) -> bool {
 
 impl OtherClusters {
     /// A member of another cluster sent Raft messages here.
-    pub fn member_sent(&self, member: OtherMember) {
+    pub fn record_member(&self, member: OtherMember) {
         self.member.send_replace(Some((member, Instant::now())));
     }
 
     /// An instance sent a request here for another cluster.
-    pub fn instance_sent(&self, cluster_id: u64, client: String) {
+    pub fn record_request(&self, cluster_id: u64, client: String) {
         let request = OtherRequest { cluster_id, client };
         self.request.send_replace(Some((request, Instant::now())));
     }
@@ -100,12 +100,12 @@ impl OtherClusters {
         self.peer.borrow().clone()
     }
 
-    /// The member of another cluster that sent a message last, within [`COUNTS_FOR`].
+    /// The member of another cluster that sent a message last, within [`RECENT_WINDOW`].
     pub(crate) fn recent_member(&self) -> Option<OtherMember> {
         recent(&self.member)
     }
 
-    /// The last request for another cluster, within [`COUNTS_FOR`].
+    /// The last request for another cluster, within [`RECENT_WINDOW`].
     pub(crate) fn recent_request(&self) -> Option<OtherRequest> {
         recent(&self.request)
     }
@@ -113,5 +113,5 @@ impl OtherClusters {
 
 fn recent<T: Clone>(latest: &watch::Sender<Option<(T, Instant)>>) -> Option<T> {
     let (value, at) = latest.borrow().clone()?;
-    (at.elapsed() < COUNTS_FOR).then_some(value)
+    (at.elapsed() < RECENT_WINDOW).then_some(value)
 }

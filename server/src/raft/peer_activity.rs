@@ -8,7 +8,7 @@ pub(super) struct PeerActivity {
     /// The number of ticks since the start.
     now: u64,
     /// Ticks without a message after which a member counts as inactive.
-    time_limit: u64,
+    timeout_ticks: u64,
     /// The tick at which the last message of each member arrived, by id.
     last_message: BTreeMap<u64, u64>,
     /// Members to which a message was lost, and which have sent nothing since.
@@ -21,7 +21,7 @@ impl PeerActivity {
     pub(super) fn new(election_ticks: usize) -> Self {
         Self {
             now: 0,
-            time_limit: 2 * election_ticks as u64,
+            timeout_ticks: 2 * election_ticks as u64,
             last_message: BTreeMap::new(),
             lost: BTreeSet::new(),
         }
@@ -47,7 +47,7 @@ impl PeerActivity {
 
     pub(super) fn is_active(&self, member: u64) -> bool {
         let when = self.last_message.get(&member);
-        when.is_some_and(|when| self.now - when <= self.time_limit)
+        when.is_some_and(|when| self.now - when <= self.timeout_ticks)
     }
 
     /// Removes the data of replicas that are not members.

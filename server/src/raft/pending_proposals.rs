@@ -10,7 +10,7 @@ use std::mem;
 use super::entry::ProposalId;
 use super::error::ProposeError;
 use crate::raft::ready::AppliedProposal;
-use crate::raft::request::{Answer, Completion, Priority, Reply};
+use crate::raft::request::{Completion, Priority, ProposalResult, Reply};
 
 /// Maximum number of accepted proposals without a result: several rounds. A slower cluster refuses
 /// more.
@@ -32,7 +32,7 @@ pub(super) struct PendingProposals {
 struct PendingProposal {
     /// The only term in which the proposal can take effect.
     term: u64,
-    reply: Reply<Answer>,
+    reply: Reply<ProposalResult>,
 }
 
 impl PendingProposals {
@@ -46,7 +46,7 @@ impl PendingProposals {
     }
 
     /// Whether this number of proposals may be added.
-    pub(super) fn room_for(
+    pub(super) fn check_capacity(
         &self,
         proposals: usize,
         priority: Priority,
@@ -70,7 +70,7 @@ impl PendingProposals {
     }
 
     /// Adds a proposal that Raft accepted. `reply` gets its result.
-    pub(super) fn add(&mut self, id: ProposalId, reply: Reply<Answer>) {
+    pub(super) fn add(&mut self, id: ProposalId, reply: Reply<ProposalResult>) {
         self.proposals.insert(
             id.sequence,
             PendingProposal {
@@ -103,16 +103,16 @@ impl PendingProposals {
         }
 
         let PendingProposal { reply, .. } = self.proposals.remove(&applied.id.sequence)?;
-        let answer = Answer {
+        let response = ProposalResult {
             index: applied.index,
             result: applied.result,
         };
-        Some(Completion { reply, answer })
+        Some(Completion { reply, response })
     }
 
     /// Refuses proposals of earlier terms after an entry of `term` was applied: they can have no
     /// effect any more.
-    pub(super) fn refuse_outdated(&mut self, term: u64) {
+    pub(super) fn reject_outdated(&mut self, term: u64) {
         while let Some(first) = self.proposals.first_entry() {
             // Proposals whose callers have given up are removed too, so that lost proposals do not
             // fill the map. The oldest proposals have the lowest terms and time out first, so the

@@ -26,7 +26,7 @@ pub(super) struct PendingReads {
 struct Read {
     callers: Vec<Reply<u64>>,
     /// Whether the replica itself requested the read, to learn whether it has caught up.
-    is_own: bool,
+    is_internal: bool,
     /// The index that must be applied. `None` until Raft has answered.
     index: Option<u64>,
     ticks_since_request: u32,
@@ -37,8 +37,8 @@ impl PendingReads {
     /// left.
     pub(super) fn add(&mut self, mut callers: Vec<Reply<u64>>) -> Option<u64> {
         let room = CALLERS_MAX.saturating_sub(self.callers);
-        for refused in callers.drain(room.min(callers.len())..) {
-            let _ = refused.send(Err(ProposeError::Overloaded {
+        for rejected in callers.drain(room.min(callers.len())..) {
+            let _ = rejected.send(Err(ProposeError::Overloaded {
                 reason: format!("{CALLERS_MAX} reads are waiting on this replica"),
             }));
         }
@@ -54,18 +54,18 @@ impl PendingReads {
     }
 
     /// Adds a read of the replica itself, and returns its id. `None` if there is one already.
-    pub(super) fn add_own(&mut self) -> Option<u64> {
-        if self.reads.values().any(|read| read.is_own) {
+    pub(super) fn add_internal(&mut self) -> Option<u64> {
+        if self.reads.values().any(|read| read.is_internal) {
             return None;
         }
         Some(self.insert(Read {
-            is_own: true,
+            is_internal: true,
             ..Read::default()
         }))
     }
 
-    pub(super) fn remove_own(&mut self) {
-        self.reads.retain(|_, read| !read.is_own);
+    pub(super) fn remove_internal(&mut self) {
+        self.reads.retain(|_, read| !read.is_internal);
     }
 
     fn insert(&mut self, read: Read) -> u64 {
@@ -88,23 +88,23 @@ impl PendingReads {
     pub(super) fn tick(&mut self) -> Vec<u64> {
         self.reads.retain(|_, read| {
             read.callers.retain(|caller| !caller.is_closed());
-            read.is_own || !read.callers.is_empty()
+            read.is_internal || !read.callers.is_empty()
         });
         self.callers = self.reads.values().map(|read| read.callers.len()).sum();
 
-        let mut to_repeat = Vec::new();
+        let mut to_retry = Vec::new();
         for (id, read) in &mut self.reads {
             read.ticks_since_request += 1;
             if read.index.is_none() && read.ticks_since_request >= RETRY_TICKS {
                 read.ticks_since_request = 0;
-                to_repeat.push(*id);
+                to_retry.push(*id);
             }
         }
-        to_repeat
+        to_retry
     }
 
     /// All reads that Raft has not answered.
-    pub(super) fn unanswered(&self) -> Vec<u64> {
+    pub(super) fn unconfirmed(&self) -> Vec<u64> {
         self.reads
             .iter()
             .filter(|(_, read)| read.index.is_none())
@@ -121,15 +121,15 @@ impl PendingReads {
             .partition(|(_, read)| is_ready(read));
         self.reads = waiting;
 
-        let mut own_read_done = false;
+        let mut internal_read_done = false;
         for read in ready.into_values() {
-            own_read_done |= read.is_own;
+            internal_read_done |= read.is_internal;
             self.callers -= read.callers.len();
             for caller in read.callers {
                 let _ = caller.send(Ok(applied));
             }
         }
-        own_read_done
+        internal_read_done
     }
 
     /// Answers all callers with an error: no result can come.

@@ -47,8 +47,8 @@ impl Shared {
 /// hangs. Other threads call it, since they may run again before the Raft thread does.
 #[derive(Debug)]
 pub(super) struct StallDetector {
-    began: Instant,
-    /// Milliseconds from `began` to the end of the last round.
+    started: Instant,
+    /// Milliseconds from `started` to the end of the last round.
     last_ms: AtomicU64,
     /// The Raft thread counts as stalled after this time without a round.
     stall_limit: Duration,
@@ -57,14 +57,14 @@ pub(super) struct StallDetector {
 impl StallDetector {
     fn new(stall_limit: Duration) -> Self {
         Self {
-            began: Instant::now(),
+            started: Instant::now(),
             last_ms: AtomicU64::new(0),
             stall_limit,
         }
     }
 
-    fn round_ended(&self, now: Instant) {
-        let elapsed = now.saturating_duration_since(self.began);
+    fn record_round(&self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.started);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         self.last_ms.store(elapsed_ms, Ordering::Release);
     }
@@ -75,7 +75,7 @@ impl StallDetector {
     }
 
     pub(super) fn since_last_round(&self, now: Instant) -> Duration {
-        let last = self.began + Duration::from_millis(self.last_ms.load(Ordering::Acquire));
+        let last = self.started + Duration::from_millis(self.last_ms.load(Ordering::Acquire));
         now.saturating_duration_since(last)
     }
 }
@@ -97,7 +97,7 @@ impl<O: ApplyListener> RaftLoop<O> {
     pub(super) fn run(&mut self) -> Result<(), FatalError> {
         self.ready_handler.round([], 0)?;
         self.publish();
-        self.shared.stall_detector.round_ended(Instant::now());
+        self.shared.stall_detector.record_round(Instant::now());
 
         loop {
             let wait = self.ticker.until_next(Instant::now());
@@ -108,7 +108,7 @@ impl<O: ApplyListener> RaftLoop<O> {
             };
             self.run_round(first)?;
 
-            // The process can be paused at any line, so `is_stalled` and `round_ended` use the same
+            // The process can be paused at any line, so `is_stalled` and `record_round` use the same
             // reading of the clock. A pause before this reading is reported now, and a pause after
             // it in the next round. With two readings, a pause between them would never be
             // reported.
@@ -118,7 +118,7 @@ impl<O: ApplyListener> RaftLoop<O> {
                 self.ready_handler.round([], 0)?;
             }
             self.publish();
-            self.shared.stall_detector.round_ended(now);
+            self.shared.stall_detector.record_round(now);
 
             // The snapshot thread ends early only by a panic. The replica would then wait for the
             // result of the running task for ever and take no more snapshots, so the log would keep

@@ -49,7 +49,7 @@ pub struct Effects {
     /// Changes of the registry, in order.
     pub events: Vec<Event>,
     /// The proposals that were applied, with their results.
-    pub decided: Vec<AppliedProposal>,
+    pub applied_proposals: Vec<AppliedProposal>,
     /// Reads by id, each with the index that must be applied before it is answered.
     pub reads: Vec<(u64, u64)>,
     pub role_changed: bool,
@@ -75,14 +75,14 @@ pub struct Compaction {
 pub enum StepError {
     /// The message is malformed, or not from a member. Nothing changed.
     #[error(transparent)]
-    Refused(#[from] MessageError),
+    Rejected(#[from] MessageError),
     #[error(transparent)]
     Fatal(#[from] FatalError),
 }
 
 /// Why a proposal was not taken. Nothing was done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotProposed {
+pub enum ProposalDropped {
     /// No leader is known, or leadership is being transferred.
     NoLeader,
     /// Too many bytes are accepted and not yet committed.

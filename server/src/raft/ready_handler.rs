@@ -24,9 +24,9 @@ use crate::raft::conf_change::{Change, ChangeError, ChangeProposal};
 use crate::raft::node::Replica;
 use crate::raft::pending_proposals::PendingProposals;
 use crate::raft::pending_reads::PendingReads;
-use crate::raft::ready::{NotProposed, StepError};
-use crate::raft::request::{Answer, Input, Priority, Reply};
-use crate::raft::storage::recovery::Saved;
+use crate::raft::ready::{ProposalDropped, StepError};
+use crate::raft::request::{Input, Priority, ProposalResult, Reply};
+use crate::raft::storage::recovery::PersistedState;
 use crate::raft::traits::{ReplicaStorage, Transport};
 use crate::raft::transport::Report;
 
@@ -70,8 +70,8 @@ pub struct ReadyHandler<S, O, C> {
     halted: Option<StorageFailure>,
     /// The registry for readers, as of the last round. While the disk fails, as of the last round
     /// before the failure.
-    shown: watch::Sender<Registry>,
-    /// Whether `replica`, after a disk failure, has applied less than `shown` contains.
+    published: watch::Sender<Registry>,
+    /// Whether `replica`, after a disk failure, has applied less than `published` contains.
     is_behind: bool,
     /// The hard state on disk.
     durable_hard_state: HardState,
@@ -100,12 +100,12 @@ pub struct ReadyHandler<S, O, C> {
 struct RoundInputs {
     /// Commands that expire leases. They are proposed first, and no limit of waiting proposals
     /// applies to them.
-    expiries: Vec<(Bytes, Reply<Answer>)>,
+    expiries: Vec<(Bytes, Reply<ProposalResult>)>,
     /// Commands with [`Priority::High`].
-    first_proposals: Vec<(Bytes, Reply<Answer>)>,
+    priority_proposals: Vec<(Bytes, Reply<ProposalResult>)>,
     /// Commands with [`Priority::Normal`].
-    proposals: Vec<(Bytes, Reply<Answer>)>,
-    /// The size of the commands in `first_proposals` and `proposals`.
+    proposals: Vec<(Bytes, Reply<ProposalResult>)>,
+    /// The size of the commands in `priority_proposals` and `proposals`.
     proposed_bytes: usize,
     reads: Vec<Reply<u64>>,
 }
@@ -116,7 +116,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// an election at once.
     pub fn start(
         config: &ReplicaConfig,
-        restored: Saved,
+        restored: PersistedState,
         mut parts: Parts<S, O, C>,
     ) -> Result<Self, FatalError> {
         let durable_hard_state = restored.hard_state;
@@ -124,11 +124,11 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let replica = Replica::new(config, restored)?;
 
         parts.listener.restored(replica.registry());
-        parts.transport.follow(replica.membership());
+        parts.transport.set_members(replica.membership());
 
         let mut ready_handler = Self {
             config: config.clone(),
-            shown: watch::Sender::new(replica.registry().clone()),
+            published: watch::Sender::new(replica.registry().clone()),
             is_behind: false,
             replica,
             halted: None,
@@ -145,11 +145,11 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             ticks_until_stop: None,
             ticks_to_file_check: FILE_CHECK_TICKS,
         };
-        ready_handler.campaign_alone();
+        ready_handler.campaign_if_only_voter();
         Ok(ready_handler)
     }
 
-    fn campaign_alone(&mut self) {
+    fn campaign_if_only_voter(&mut self) {
         if self.replica.is_only_voter() {
             self.replica.campaign();
         }
@@ -173,7 +173,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.tick()?;
         }
         self.work()?;
-        self.end_snapshot_task()
+        self.finish_snapshot_task()
     }
 
     /// Must be called when there was no round for so long that the others may have elected a
@@ -182,7 +182,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.was_stalled = true;
         // A pending read of the replica itself may have been answered before the stall, and would
         // then clear `was_stalled` wrongly. The next round requests a new one.
-        self.reads.remove_own();
+        self.reads.remove_internal();
     }
 
     /// The status after the last round. The caller adds times and the number of dropped messages.
@@ -197,7 +197,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             followers: replica.followers(),
             stuck_followers: replica.stuck_followers(),
             contradicted_by: replica.contradicted_by(),
-            leads_up_to_date: replica.leads_up_to_date(),
+            is_caught_up_leader: replica.is_caught_up_leader(),
             commit: replica.commit().max(applied),
             applied,
             snapshot_index: replica.snapshot_index(),
@@ -220,7 +220,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             status.leader_id = halt.leader_id;
             status.followers.clear();
             status.stuck_followers.clear();
-            status.leads_up_to_date = false;
+            status.is_caught_up_leader = false;
             status.halted = Some(halt.reason.clone());
         }
         status
@@ -228,9 +228,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     /// Whether the replica was stopped and has no work left.
     pub fn is_done(&self) -> bool {
-        let leads = self.halted.is_none() && self.replica.role() == Role::Leader;
+        let is_leader = self.halted.is_none() && self.replica.role() == Role::Leader;
         self.ticks_until_stop
-            .is_some_and(|ticks| ticks == 0 || !leads)
+            .is_some_and(|ticks| ticks == 0 || !is_leader)
     }
 
     /// Reports the final status to the listener.
@@ -255,12 +255,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     /// The registry for readers. Each round replaces it, before the round's proposals are answered.
     pub fn registry(&self) -> watch::Receiver<Registry> {
-        self.shown.subscribe()
+        self.published.subscribe()
     }
 
     /// The last index in the registry that readers see.
     fn applied(&self) -> u64 {
-        self.shown.borrow().applied().index
+        self.published.borrow().applied().index
     }
 
     fn handle_inputs(&mut self, inputs: impl IntoIterator<Item = Input>) -> Result<(), FatalError> {
@@ -275,8 +275,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
 
         self.propose(gathered.expiries);
-        self.propose_if_room(gathered.first_proposals, Priority::High);
-        self.propose_if_room(gathered.proposals, Priority::Normal);
+        self.try_propose(gathered.priority_proposals, Priority::High);
+        self.try_propose(gathered.proposals, Priority::Normal);
 
         if let Some(read) = self.reads.add(gathered.reads) {
             self.request_read(read);
@@ -295,17 +295,17 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 messages,
             } => {
                 for message in messages {
-                    ignore_refused(self.replica.step(from_disk, message))?;
+                    ignore_rejected(self.replica.step(from_disk, message))?;
                 }
             }
             Input::Install {
                 from_disk,
                 message,
                 state,
-            } => ignore_refused(self.replica.step_snapshot(from_disk, *message, *state))?,
+            } => ignore_rejected(self.replica.step_snapshot(from_disk, *message, *state))?,
             // An expiry is never forwarded, because only the leader gets all keepalives.
             Input::ExpireLeases(_, reply) if self.replica.role() != Role::Leader => {
-                let _ = reply.send(Err(self.refusal(NotProposed::NoLeader)));
+                let _ = reply.send(Err(self.rejection(ProposalDropped::NoLeader)));
             }
             Input::ExpireLeases(command, reply) => gathered.expiries.push((command, reply)),
             Input::Propose(proposals) => {
@@ -313,10 +313,10 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 gathered.proposed_bytes += bytes.sum::<usize>();
                 gathered.proposals.extend(proposals);
             }
-            Input::ProposeFirst(proposals) => {
+            Input::ProposePriority(proposals) => {
                 let bytes = proposals.iter().map(|(command, _)| command.len());
                 gathered.proposed_bytes += bytes.sum::<usize>();
-                gathered.first_proposals.extend(proposals);
+                gathered.priority_proposals.extend(proposals);
             }
             Input::Read(reply) => gathered.reads.push(reply),
             Input::Change(change, record, reply) => self.change(&change, record, reply),
@@ -329,10 +329,10 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                     id: self.replica.id(),
                 });
             }
-            Input::Snapshot(done) => self.snapshots.task_ended(done),
+            Input::Snapshot(done) => self.snapshots.task_finished(done),
             Input::Report(Report::Unreachable(peer)) => self.replica.report_unreachable(peer),
-            Input::Report(Report::ProcessEnded(peer)) => self.replica.report_process_ended(peer),
-            Input::Report(Report::SnapshotEnded { peer, arrived }) => {
+            Input::Report(Report::ProcessExited(peer)) => self.replica.report_process_exited(peer),
+            Input::Report(Report::SnapshotFinished { peer, arrived }) => {
                 self.replica.report_snapshot(peer, arrived);
             }
             Input::Stop => {
@@ -344,8 +344,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     /// Proposes all commands, or refuses all of them if too many proposals wait for their results.
-    fn propose_if_room(&mut self, proposals: Vec<(Bytes, Reply<Answer>)>, priority: Priority) {
-        match self.proposals.room_for(proposals.len(), priority) {
+    fn try_propose(&mut self, proposals: Vec<(Bytes, Reply<ProposalResult>)>, priority: Priority) {
+        match self.proposals.check_capacity(proposals.len(), priority) {
             Ok(()) => self.propose(proposals),
             Err(error) => {
                 for (_, reply) in proposals {
@@ -357,7 +357,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     /// Proposes the commands of a round in one message.
-    fn propose(&mut self, proposals: Vec<(Bytes, Reply<Answer>)>) {
+    fn propose(&mut self, proposals: Vec<(Bytes, Reply<ProposalResult>)>) {
         let mut commands = Vec::with_capacity(proposals.len());
         let mut replies = Vec::with_capacity(proposals.len());
         for (command, reply) in proposals {
@@ -366,12 +366,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             replies.push((id, reply));
         }
 
-        let refused = self.replica.propose(commands).err();
+        let rejected = self.replica.propose(commands).err();
         for (id, reply) in replies {
-            match refused {
+            match rejected {
                 None => self.proposals.add(id, reply),
                 Some(reason) => {
-                    let _ = reply.send(Err(self.refusal(reason)));
+                    let _ = reply.send(Err(self.rejection(reason)));
                 }
             }
         }
@@ -395,27 +395,27 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         change: &Change,
         record: Record,
     ) -> Result<(ProposalId, ChangeProposal), ProposeError> {
-        self.proposals.room_for(1, Priority::High)?;
+        self.proposals.check_capacity(1, Priority::High)?;
 
         let id = self.proposals.next_id(self.replica.term());
         match self.replica.propose_change(id, change, record) {
             Ok(proposal) => Ok((id, proposal)),
-            Err(ChangeError::NotLeader) => Err(self.refusal(NotProposed::NoLeader)),
-            Err(ChangeError::Full) => Err(self.refusal(NotProposed::Full)),
-            Err(refused) => Err(ProposeError::Members(refused)),
+            Err(ChangeError::NotLeader) => Err(self.rejection(ProposalDropped::NoLeader)),
+            Err(ChangeError::Full) => Err(self.rejection(ProposalDropped::Full)),
+            Err(rejected) => Err(ProposeError::Members(rejected)),
         }
     }
 
-    fn refusal(&self, reason: NotProposed) -> ProposeError {
+    fn rejection(&self, reason: ProposalDropped) -> ProposeError {
         match reason {
-            NotProposed::NoLeader => {
+            ProposalDropped::NoLeader => {
                 let leader = self.replica.leader_id();
                 let is_other = leader != 0 && leader != self.replica.id();
                 ProposeError::NotLeader {
                     leader: is_other.then_some(leader),
                 }
             }
-            NotProposed::Full => ProposeError::Overloaded {
+            ProposalDropped::Full => ProposeError::Overloaded {
                 reason: "too many changes are waiting for a quorum".to_owned(),
             },
         }
@@ -461,10 +461,10 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 }
 
-fn ignore_refused(step: Result<(), StepError>) -> Result<(), FatalError> {
+fn ignore_rejected(step: Result<(), StepError>) -> Result<(), FatalError> {
     match step {
         Ok(()) => Ok(()),
-        Err(StepError::Refused(error)) => {
+        Err(StepError::Rejected(error)) => {
             tracing::warn!(%error, "message from a replica refused");
             Ok(())
         }

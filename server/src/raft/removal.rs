@@ -95,9 +95,9 @@ mod tests {
     #[test]
     fn removed_replica_stops_after_a_limit_without_a_majority() {
         let mut removal = RemovalConfirmations::default();
-        let begun = Duration::from_secs(7);
-        removal.add(notice(1, 10, &[1, 2]), begun);
-        assert!(!removal.may_stop(begun + WAIT_MAX - Duration::from_millis(1)));
-        assert!(removal.may_stop(begun + WAIT_MAX));
+        let started = Duration::from_secs(7);
+        removal.add(notice(1, 10, &[1, 2]), started);
+        assert!(!removal.may_stop(started + WAIT_MAX - Duration::from_millis(1)));
+        assert!(removal.may_stop(started + WAIT_MAX));
     }
 }

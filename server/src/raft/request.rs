@@ -21,7 +21,7 @@ pub const COMMANDS_MAX: usize = 1_000;
 pub type Reply<T> = oneshot::Sender<Result<T, ProposeError>>;
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct ProposalResult {
     pub index: u64,
     /// The outcome, or why it changed nothing.
     pub result: Result<Outcome, Rejection>,
@@ -30,14 +30,14 @@ pub struct Answer {
 /// A finished proposal's result and the channel to send it on.
 #[derive(Debug)]
 pub struct Completion {
-    pub(super) reply: Reply<Answer>,
-    pub(super) answer: Answer,
+    pub(super) reply: Reply<ProposalResult>,
+    pub(super) response: ProposalResult,
 }
 
 impl Completion {
     pub fn send(self) {
         // The caller may have given up.
-        let _ = self.reply.send(Ok(self.answer));
+        let _ = self.reply.send(Ok(self.response));
     }
 }
 
@@ -51,7 +51,7 @@ pub enum Priority {
 }
 
 /// Places in each queue that only requests with [`Priority::High`] can take.
-pub(super) const RESERVED_PLACES: usize = 256;
+pub(super) const RESERVED_SLOTS: usize = 256;
 
 impl Priority {
     pub(super) fn from_commands(commands: &[Command]) -> Self {
@@ -76,7 +76,7 @@ impl Priority {
     pub(super) fn permits(self, normal: usize) -> usize {
         match self {
             Self::Normal => normal,
-            Self::High => normal + RESERVED_PLACES,
+            Self::High => normal + RESERVED_SLOTS,
         }
     }
 }
@@ -95,12 +95,12 @@ pub enum Input {
         state: Box<State>,
     },
     /// Encoded commands. All or none of them are taken. Each has its own result.
-    Propose(Vec<(Bytes, Reply<Answer>)>),
+    Propose(Vec<(Bytes, Reply<ProposalResult>)>),
     /// As `Propose`, with [`Priority::High`].
-    ProposeFirst(Vec<(Bytes, Reply<Answer>)>),
+    ProposePriority(Vec<(Bytes, Reply<ProposalResult>)>),
     /// An encoded command that expires leases. It comes before the commands of callers, however
     /// many of them wait.
-    ExpireLeases(Bytes, Reply<Answer>),
+    ExpireLeases(Bytes, Reply<ProposalResult>),
     /// A linearizable read. The result is an index that is applied.
     Read(Reply<u64>),
     /// A change of members, with its record for the history. The result is the index of its entry,
@@ -123,10 +123,10 @@ pub enum Input {
 
 /// A command has the weight 1, plus 1 for each multiple of this size. Large commands usually
 /// register many instances.
-const WEIGHED_BYTES: usize = 512;
+const BYTES_PER_WEIGHT: usize = 512;
 
-fn weight_of(command: &Bytes) -> usize {
-    1 + command.len() / WEIGHED_BYTES
+fn command_weight(command: &Bytes) -> usize {
+    1 + command.len() / BYTES_PER_WEIGHT
 }
 
 impl Input {
@@ -134,8 +134,8 @@ impl Input {
     /// queue.
     pub(super) fn weight(&self) -> usize {
         match self {
-            Self::Propose(proposals) | Self::ProposeFirst(proposals) => {
-                let commands = proposals.iter().map(|(command, _)| weight_of(command));
+            Self::Propose(proposals) | Self::ProposePriority(proposals) => {
+                let commands = proposals.iter().map(|(command, _)| command_weight(command));
                 commands.sum::<usize>().min(COMMANDS_MAX)
             }
             Self::Read(_) | Self::Change(..) | Self::TransferLeadership(..) => 1,

@@ -11,10 +11,10 @@ const GRACE: Duration = Duration::from_secs(2);
 
 /// The grace period of a leader that may not have noticed its successor. It is short, because the
 /// successor does not get the keepalives that this replica confirms.
-const GRACE_OF_LEADER: Duration = Duration::from_millis(300);
+const LEADER_GRACE: Duration = Duration::from_millis(300);
 
 /// How long the answer of another replica counts. So one lost answer brings no client back.
-const ANSWER_LASTS: Duration = Duration::from_secs(2);
+const PEER_STATUS_TTL: Duration = Duration::from_secs(2);
 
 /// Whether this replica can serve.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,31 +29,31 @@ pub enum Serving {
 #[derive(Debug, Default)]
 pub struct ServingCheck {
     /// The end of the grace period. `None` while this replica is current.
-    grace_ends: Option<Duration>,
+    grace_deadline: Option<Duration>,
     /// When another replica was last current, and its leader.
     other: Option<(Duration, u64)>,
 }
 
 impl ServingCheck {
     /// Records the state of this replica. Returns whether the other replicas must be asked.
-    pub fn observe(&mut self, now: Duration, is_current: bool, leads: bool) -> bool {
+    pub fn observe(&mut self, now: Duration, is_current: bool, is_leader: bool) -> bool {
         if is_current {
             *self = Self::default();
             return false;
         }
-        let grace = if leads { GRACE_OF_LEADER } else { GRACE };
-        let grace_ends = *self.grace_ends.get_or_insert(now + grace);
-        grace_ends <= now
+        let grace = if is_leader { LEADER_GRACE } else { GRACE };
+        let grace_deadline = *self.grace_deadline.get_or_insert(now + grace);
+        grace_deadline <= now
     }
 
     /// Records that another replica is current, with a leader that is not this replica.
-    pub fn other_is_current(&mut self, now: Duration, leader: u64) {
+    pub fn record_current_peer(&mut self, now: Duration, leader: u64) {
         self.other = Some((now, leader));
     }
 
     pub fn serving(&self, now: Duration) -> Serving {
         match self.other {
-            Some((at, leader)) if now < at + ANSWER_LASTS => Serving::No { leader },
+            Some((at, leader)) if now < at + PEER_STATUS_TTL => Serving::No { leader },
             _ => Serving::Yes,
         }
     }
@@ -70,10 +70,10 @@ mod tests {
         assert!(!check.observe(at(11), false, false));
         assert!(check.observe(at(12), false, false));
         assert_eq!(check.serving(at(12)), Serving::Yes);
-        check.other_is_current(at(12), 3);
+        check.record_current_peer(at(12), 3);
         assert_eq!(check.serving(at(13)), Serving::No { leader: 3 });
         assert_eq!(check.serving(at(14)), Serving::Yes);
-        check.other_is_current(at(15), 3);
+        check.record_current_peer(at(15), 3);
         check.observe(at(15), true, false);
         assert_eq!(check.serving(at(15)), Serving::Yes);
     }

@@ -34,7 +34,7 @@ pub struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     /// Starts with the head. [`super::handle::Handle::check_receiver`] has checked its receiver.
-    pub fn begin(head: SnapshotHead) -> Result<Self, TransferError> {
+    pub fn new(head: SnapshotHead) -> Result<Self, TransferError> {
         if head.data_length > SNAPSHOT_BYTES_MAX {
             return Err(TransferError::TooLarge {
                 claimed: head.data_length,
@@ -107,24 +107,24 @@ mod tests {
 
     #[test]
     fn snapshot_with_missing_or_changed_chunks_is_refused() {
-        let mut arriving = SnapshotReceiver::begin(head(b"abcdef")).expect("begins");
-        arriving.push(&Bytes::from_static(b"abc")).expect("fits");
+        let mut receiver = SnapshotReceiver::new(head(b"abcdef")).expect("begins");
+        receiver.push(&Bytes::from_static(b"abc")).expect("fits");
         assert!(matches!(
-            arriving.push(&Bytes::from_static(b"defg")),
+            receiver.push(&Bytes::from_static(b"defg")),
             Err(TransferError::Length { .. })
         ));
-        arriving.push(&Bytes::from_static(b"def")).expect("fits");
-        let message = arriving.finish().expect("whole");
+        receiver.push(&Bytes::from_static(b"def")).expect("fits");
+        let message = receiver.finish().expect("whole");
         assert_eq!(
             message.snapshot.expect("snapshot").data,
             b"abcdef".as_slice()
         );
 
-        let mut short = SnapshotReceiver::begin(head(b"abc")).expect("begins");
+        let mut short = SnapshotReceiver::new(head(b"abc")).expect("begins");
         short.push(&Bytes::from_static(b"ab")).expect("fits");
         assert!(matches!(short.finish(), Err(TransferError::Length { .. })));
 
-        let mut changed = SnapshotReceiver::begin(head(b"abc")).expect("begins");
+        let mut changed = SnapshotReceiver::new(head(b"abc")).expect("begins");
         changed.push(&Bytes::from_static(b"abd")).expect("fits");
         assert_eq!(changed.finish(), Err(TransferError::Checksum));
     }
@@ -133,7 +133,7 @@ mod tests {
     fn snapshot_head_without_message_or_with_huge_size_is_refused() {
         let none = SnapshotHead::default();
         assert_eq!(
-            SnapshotReceiver::begin(none).err(),
+            SnapshotReceiver::new(none).err(),
             Some(TransferError::NoMessage)
         );
         let huge = SnapshotHead {
@@ -142,7 +142,7 @@ mod tests {
         };
         let claimed = u64::MAX;
         assert_eq!(
-            SnapshotReceiver::begin(huge).err(),
+            SnapshotReceiver::new(huge).err(),
             Some(TransferError::TooLarge { claimed })
         );
     }

@@ -22,20 +22,20 @@ use super::status::Role;
 use super::ticker::Ticker;
 use crate::latency_histogram;
 use crate::raft::apply_listener::ApplyListener;
-use crate::raft::initial_state::{founding, joining};
+use crate::raft::initial_state::{bootstrap_state, join_state};
 use crate::raft::raft_loop::{RaftLoop, Shared};
 use crate::raft::ready_handler::{Parts, ReadyHandler};
-use crate::raft::request::{Input, RESERVED_PLACES};
+use crate::raft::request::{Input, RESERVED_SLOTS};
 use crate::raft::storage::error::StorageError;
 use crate::raft::storage::private_files::replace_file;
-use crate::raft::storage::recovery::Saved;
+use crate::raft::storage::recovery::PersistedState;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::Peers;
 use crate::tasks::panic_message;
 
 /// Maximum number of inputs in the queue. Part of it is reserved for other replicas, so that
 /// heartbeats get through whatever the number of callers.
-const INPUTS_MAX: usize = CALLER_INPUTS_MAX + RESERVED_PLACES + 1_024;
+const INPUTS_MAX: usize = CALLER_INPUTS_MAX + RESERVED_SLOTS + 1_024;
 
 /// The file in the data directory with the message of [`FatalError::Diverged`]. It prevents the
 /// next start. Otherwise a supervisor would restart the replica until a snapshot of the leader
@@ -51,7 +51,7 @@ pub enum StartError {
     #[error("the log cannot be used: {0}; run the version that wrote it")]
     Log(#[from] MessageError),
     #[error("replica {id} cannot start: its data directory belongs to no cluster yet")]
-    NotFounded { id: u64 },
+    NotBootstrapped { id: u64 },
     #[error("{reason}. It does not start from this directory while {} exists", .file.display())]
     Diverged { reason: String, file: PathBuf },
     #[error("cannot start the Raft thread: {0}")]
@@ -73,7 +73,7 @@ pub fn start<O: ApplyListener + Send + 'static>(
     }
 
     let identity = storage.identity();
-    let saved = storage.load()?.ok_or(StartError::NotFounded {
+    let saved = storage.load()?.ok_or(StartError::NotBootstrapped {
         id: identity.replica_id,
     })?;
     message::check_entries(&saved)?;
@@ -162,7 +162,7 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
     raft_loop.status.send_modify(|status| {
         status.role = Role::Follower;
         status.leader_id = 0;
-        status.leads_up_to_date = false;
+        status.is_caught_up_leader = false;
         status.fatal = fatal;
     });
     let last = raft_loop.status.borrow().clone();
@@ -171,18 +171,29 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
 
 /// Initializes an empty data directory for a founder of a new cluster. All founders write the same
 /// state.
-pub fn found(storage: &mut Storage, founders: &BTreeMap<u64, Member>) -> Result<(), StartError> {
-    begin(storage, cluster_id(founders), founding(founders))
+pub fn bootstrap(
+    storage: &mut Storage,
+    initial_members: &BTreeMap<u64, Member>,
+) -> Result<(), StartError> {
+    initialize(
+        storage,
+        cluster_id(initial_members),
+        bootstrap_state(initial_members),
+    )
 }
 
 /// Initializes an empty data directory for a replica that was added to a running cluster. The
 /// leader sends it a snapshot.
 pub fn join(storage: &mut Storage, cluster_id: u64) -> Result<(), StartError> {
-    begin(storage, cluster_id, joining())
+    initialize(storage, cluster_id, join_state())
 }
 
-fn begin(storage: &mut Storage, cluster_id: u64, first: Saved) -> Result<(), StartError> {
-    storage.found(cluster_id, &first.snapshot, &first.hard_state)?;
+fn initialize(
+    storage: &mut Storage,
+    cluster_id: u64,
+    state: PersistedState,
+) -> Result<(), StartError> {
+    storage.bootstrap(cluster_id, &state.snapshot, &state.hard_state)?;
     let path = storage.path().display();
     tracing::info!(cluster = format!("{cluster_id:016x}"), %path, "new replica");
     Ok(())

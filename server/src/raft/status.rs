@@ -33,7 +33,7 @@ pub struct ConsensusStatus {
     /// minute.
     pub contradicted_by: Option<u64>,
     /// This replica leads and has applied everything that was committed before its term.
-    pub leads_up_to_date: bool,
+    pub is_caught_up_leader: bool,
     /// The last index known to be committed.
     pub commit: u64,
     /// The last index applied here.

@@ -20,6 +20,7 @@
 pub mod disk_usage;
 pub mod error;
 pub mod files;
+mod framing;
 pub(crate) mod private_files;
 pub mod records;
 pub mod recovery;
@@ -27,7 +28,6 @@ pub mod salvage;
 pub mod snapshot_files;
 pub mod store;
 pub(crate) mod sync_times;
-mod torn_records;
 
 #[cfg(test)]
 pub(crate) mod testing;

@@ -36,7 +36,7 @@ pub(crate) fn register(service: &str, instance: &str) -> Command {
 }
 
 /// Founders 1 to `size`, each on a data directory of its own.
-pub(super) fn founders(size: u64) -> BTreeMap<u64, Member> {
+pub(super) fn initial_members(size: u64) -> BTreeMap<u64, Member> {
     let member = |id: u64| Member {
         address: format!("replica-{id}:1"),
         disk_id: 10 + id,
@@ -44,13 +44,13 @@ pub(super) fn founders(size: u64) -> BTreeMap<u64, Member> {
     (1..=size).map(|id| (id, member(id))).collect()
 }
 
-pub(super) fn founded(size: u64) -> Membership {
-    Membership::founded_by(&founders(size), 0)
+pub(super) fn initial_membership(size: u64) -> Membership {
+    Membership::new(&initial_members(size), 0)
 }
 
 /// A loopback address with port 0. On Linux its host is random, so no other test gets the same
 /// address after its listener is closed.
-pub(crate) fn own_host() -> SocketAddr {
+pub(crate) fn random_loopback() -> SocketAddr {
     let [a, b, c]: [u8; 3] = rand::random();
     if cfg!(target_os = "linux") {
         SocketAddr::from(([127, 128 | a, b, c.clamp(1, 254)], 0))

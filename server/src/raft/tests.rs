@@ -1,5 +1,5 @@
 //! Tests of a single replica with its Raft thread. `tests/scenarios` has those of several replicas.
 
-mod alone;
-mod crowd;
+mod overload;
 mod recorder;
+mod single_replica;

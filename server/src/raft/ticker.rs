@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of ticks at once. After a long pause, a process must read its waiting messages
 /// before it can conclude that the leader is silent.
-const TICKS_AT_ONCE_MAX: u32 = 2;
+const TICK_BURST_MAX: u32 = 2;
 
 /// Turns real time into ticks.
 #[derive(Debug)]
@@ -26,10 +26,10 @@ impl Ticker {
         self.next.saturating_duration_since(now)
     }
 
-    /// The number of ticks since the last call, at most [`TICKS_AT_ONCE_MAX`]. More are dropped.
+    /// The number of ticks since the last call, at most [`TICK_BURST_MAX`]. More are dropped.
     pub(super) fn due(&mut self, now: Instant) -> u32 {
         let mut due = 0;
-        while self.next <= now && due < TICKS_AT_ONCE_MAX {
+        while self.next <= now && due < TICK_BURST_MAX {
             due += 1;
             self.next = self.next.checked_add(self.interval).unwrap_or(now);
         }
@@ -56,7 +56,7 @@ mod tests {
         assert_eq!(ticker.due(start + tick), 0);
         assert_eq!(ticker.due(start + tick * 3), 2);
         let later = start + Duration::from_secs(3600);
-        assert_eq!(ticker.due(later), TICKS_AT_ONCE_MAX);
+        assert_eq!(ticker.due(later), TICK_BURST_MAX);
         assert_eq!(ticker.due(later), 0);
         assert_eq!(ticker.until_next(later), tick);
         assert_eq!(ticker.due(later + tick), 1);

@@ -6,7 +6,7 @@ use super::membership::Membership;
 use crate::raft::request::Completion;
 use crate::raft::storage::error::StorageError;
 use crate::raft::storage::records::{LogPosition, SnapshotFile};
-use crate::raft::storage::recovery::Saved;
+use crate::raft::storage::recovery::PersistedState;
 use crate::raft::storage::store::{Round, Storage};
 use crate::raft::transport::stream::PeerStreams;
 
@@ -18,7 +18,7 @@ pub trait ReplicaStorage {
         Storage::reopen(self.storage())
     }
 
-    fn load(&mut self) -> Result<Option<Saved>, StorageError> {
+    fn load(&mut self) -> Result<Option<PersistedState>, StorageError> {
         Storage::load(self.storage())
     }
 
@@ -48,11 +48,11 @@ pub trait Transport {
     fn send(&mut self, message: Message);
 
     /// Replaces the addresses and disk ids of the members.
-    fn follow(&mut self, membership: &Membership);
+    fn set_members(&mut self, membership: &Membership);
 
     /// Sends results to callers in this process.
-    fn complete(&mut self, answers: Vec<Completion>) {
-        answers.into_iter().for_each(Completion::send);
+    fn complete(&mut self, completions: Vec<Completion>) {
+        completions.into_iter().for_each(Completion::send);
     }
 }
 
@@ -61,16 +61,16 @@ impl Transport for PeerStreams {
         PeerStreams::send(self, message);
     }
 
-    fn follow(&mut self, membership: &Membership) {
-        PeerStreams::follow(
+    fn set_members(&mut self, membership: &Membership) {
+        PeerStreams::set_members(
             self,
             membership.iter().map(|(id, member)| (id, member.clone())),
         );
     }
 
-    fn complete(&mut self, answers: Vec<Completion>) {
-        PeerStreams::on_the_runtime(self, answers.len(), move || {
-            answers.into_iter().for_each(Completion::send);
+    fn complete(&mut self, completions: Vec<Completion>) {
+        PeerStreams::wake_on_runtime(self, completions.len(), move || {
+            completions.into_iter().for_each(Completion::send);
         });
     }
 }

@@ -30,7 +30,7 @@ mod snapshot_sender;
 pub mod stream;
 
 use crate::auth::tls_settings::Dialer;
-pub use addresses::AnswerTo;
+pub use addresses::ReplyTo;
 use addresses::{AddressBook, AddressUpdate};
 use error::PeerError;
 use heartbeat::PeerTable;
@@ -69,9 +69,9 @@ pub enum Report {
     Unreachable(u64),
     /// The process of this peer has ended: nothing listens at its address any more. The report may
     /// be wrong or late.
-    ProcessEnded(u64),
+    ProcessExited(u64),
     /// The transfer of a snapshot to this peer has ended.
-    SnapshotEnded { peer: u64, arrived: bool },
+    SnapshotFinished { peer: u64, arrived: bool },
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -103,7 +103,7 @@ pub struct Peers {
 #[derive(Debug)]
 struct Inner {
     local: LocalReplica,
-    known: RwLock<AddressBook>,
+    address_book: RwLock<AddressBook>,
     /// Incremented when an address changes, so that the streams need not compare them.
     changes: AtomicU64,
     table: watch::Sender<PeerTable>,
@@ -126,13 +126,13 @@ struct Peer {
     requests: PeerClient<Channel>,
     channel: Channel,
     /// Whether the peer failed to answer the last heartbeat or query.
-    is_silent: Arc<AtomicBool>,
+    is_unresponsive: Arc<AtomicBool>,
 }
 
 impl Peer {
     /// Whether both are clones of one value, and so use the same connections.
     fn is_same(&self, other: &Peer) -> bool {
-        Arc::ptr_eq(&self.is_silent, &other.is_silent)
+        Arc::ptr_eq(&self.is_unresponsive, &other.is_unresponsive)
     }
 }
 
@@ -150,14 +150,14 @@ impl Peers {
             endpoint(*id, address)?;
         }
 
-        let known = AddressBook {
+        let address_book = AddressBook {
             configured: addresses,
             ..AddressBook::default()
         };
         Ok(Self {
             inner: Arc::new(Inner {
                 local,
-                known: RwLock::new(known),
+                address_book: RwLock::new(address_book),
                 changes: AtomicU64::new(0),
                 table: watch::Sender::default(),
                 refresh: Notify::new(),
@@ -168,16 +168,16 @@ impl Peers {
     }
 
     /// Replaces the members. This replica may be among them. Does not connect yet.
-    pub fn follow(&self, members: impl Iterator<Item = (u64, Member)>) {
-        let mut known = self.write();
-        let mut before = std::mem::take(&mut known.members);
+    pub fn set_members(&self, members: impl Iterator<Item = (u64, Member)>) {
+        let mut address_book = self.write();
+        let mut before = std::mem::take(&mut address_book.members);
         for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.local.id) {
             // The configured address overrides the one in the log, and an address that the member
             // has announced itself overrides both.
-            if let Some(configured) = known.configured.get(&id) {
+            if let Some(configured) = address_book.configured.get(&id) {
                 contact.address.clone_from(configured);
             }
-            if let Some(announced) = known.announced.get(&id)
+            if let Some(announced) = address_book.announced.get(&id)
                 && announced.disk_id == contact.disk_id
             {
                 contact.clone_from(announced);
@@ -186,7 +186,7 @@ impl Peers {
             // A member with the same address and disk keeps its connections.
             let kept = before.remove(&id).filter(|peer| peer.contact == contact);
             if let Some(peer) = kept.or_else(|| self.inner.open(id, contact)) {
-                known.members.insert(id, peer);
+                address_book.members.insert(id, peer);
             }
         }
 
@@ -195,7 +195,7 @@ impl Peers {
             non_members,
             announced,
             ..
-        } = &mut *known;
+        } = &mut *address_book;
         non_members.retain(|id, _| !members.contains_key(id));
         announced.retain(|id, _| members.contains_key(id));
         self.inner.changes.fetch_add(1, Ordering::Release);
@@ -203,40 +203,44 @@ impl Peers {
 
     /// Records the address that a replica has announced. It is a member that has moved, or a
     /// replica that is not known yet.
-    pub fn learn_address(&self, id: u64, contact: Member, answer: AnswerTo) {
-        let is_own =
+    pub fn learn_address(&self, id: u64, contact: Member, reply_to: ReplyTo) {
+        let is_local =
             id == self.inner.local.id || contact.disk_id == self.inner.local.contact.disk_id;
-        let update = |known: &AddressBook| known.update_by(id, &contact, answer);
+        let update =
+            |address_book: &AddressBook| address_book.classify_update(id, &contact, reply_to);
         // Most calls change nothing, so the read lock is tried first. The address book may change
         // before the write lock is taken, so the update is computed again below.
-        if is_own || contact.address.is_empty() || update(&self.read()) == AddressUpdate::Nothing {
+        if is_local
+            || contact.address.is_empty()
+            || update(&self.read()) == AddressUpdate::Unchanged
+        {
             return;
         }
 
-        let mut known = self.write();
-        match update(&known) {
-            AddressUpdate::Nothing => return,
-            AddressUpdate::Back => {
-                known.non_members.remove(&id);
+        let mut address_book = self.write();
+        match update(&address_book) {
+            AddressUpdate::Unchanged => return,
+            AddressUpdate::Returned => {
+                address_book.non_members.remove(&id);
             }
             AddressUpdate::Moved => {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
                 tracing::info!(peer = id, address = contact.address, "a member is here");
-                known.non_members.remove(&id);
-                known.announced.insert(id, contact);
-                known.members.insert(id, peer);
+                address_book.non_members.remove(&id);
+                address_book.announced.insert(id, contact);
+                address_book.members.insert(id, peer);
             }
             AddressUpdate::NonMember => {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
                 tracing::info!(peer = id, address = contact.address, "a replica is here");
-                if known.non_members.len() >= NON_MEMBERS_MAX {
-                    known.non_members.pop_first();
+                if address_book.non_members.len() >= NON_MEMBERS_MAX {
+                    address_book.non_members.pop_first();
                 }
-                known.non_members.insert(id, peer);
+                address_book.non_members.insert(id, peer);
             }
         }
 
@@ -302,7 +306,7 @@ impl Peers {
         };
         let mut client = peer.requests.clone();
         let call = client.forward_keepalives(request);
-        error::within(
+        error::with_timeout(
             FORWARD_KEEPALIVES_TIMEOUT,
             peer.id,
             &peer.contact.address,
@@ -335,11 +339,11 @@ impl Peers {
 
     /// The peer with this id that sent the last message, or else the member.
     fn recipient(&self, id: u64) -> Option<Peer> {
-        let known = self.read();
-        let peer = known
+        let address_book = self.read();
+        let peer = address_book
             .non_members
             .get(&id)
-            .or_else(|| known.members.get(&id));
+            .or_else(|| address_book.members.get(&id));
         peer.cloned()
     }
 
@@ -348,11 +352,11 @@ impl Peers {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, AddressBook> {
-        self.inner.known.read()
+        self.inner.address_book.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, AddressBook> {
-        self.inner.known.write()
+        self.inner.address_book.write()
     }
 }
 
@@ -368,7 +372,7 @@ impl Inner {
         };
 
         let channel_on = |runtime: &Runtime| {
-            let _within = runtime.enter();
+            let _guard = runtime.enter();
             self.local.dialer.channel(&endpoint, id)
         };
         let channel = channel_on(&self.runtime);
@@ -378,7 +382,7 @@ impl Inner {
             raft: client(channel_on(&self.raft_runtime)),
             requests: client(channel.clone()),
             channel,
-            is_silent: Arc::default(),
+            is_unresponsive: Arc::default(),
         })
     }
 }

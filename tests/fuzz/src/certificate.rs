@@ -16,7 +16,7 @@ fn run(input: &[u8]) -> Option<()> {
     let certificate = Certificate::parse(&input.into()).ok()?;
     let validity = certificate.not_before..=certificate.not_after;
     assert!(validity.contains(&certificate.renewal_due()));
-    assert!(certificate.grace_ends(GRACE_MAX) >= certificate.not_after);
+    assert!(certificate.grace_expires_at(GRACE_MAX) >= certificate.not_after);
     // Logs and terminals show the identity.
     assert!(!certificate.identity.as_str().contains(char::is_control));
     Some(())

@@ -29,7 +29,7 @@ fn run(input: &[u8]) -> Option<()> {
     };
     let recipient = Recipient {
         address: [127, 0, 0, 1].into(),
-        room: request.max_payload().into(),
+        bytes_available: request.max_payload().into(),
     };
     let find = |service: &ServiceName| {
         let view = golden::REGISTRY.view(service)?;

@@ -40,7 +40,7 @@ static FILES: LazyLock<BTreeMap<String, Vec<u8>>> = LazyLock::new(|| {
             ..SnapshotMetadata::default()
         }),
     };
-    storage.found(7, &snapshot, &hard_state).expect("saved");
+    storage.bootstrap(7, &snapshot, &hard_state).expect("saved");
     let entry = Entry {
         index: 2,
         term: 1,

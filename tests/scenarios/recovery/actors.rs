@@ -19,17 +19,22 @@ pub(super) async fn start_caller(endpoints: &str, service: &str) -> Traffic {
 }
 
 /// An instance that stays registered until this value is dropped.
-pub(super) struct Kept {
+pub(super) struct RegisteredInstance {
     _instance: Instance,
     _registration: Registration,
     _client: Client,
 }
 
-pub(super) async fn instance(endpoints: &str, service: &str, group: &str, id: &str) -> Kept {
+pub(super) async fn instance(
+    endpoints: &str,
+    service: &str,
+    group: &str,
+    id: &str,
+) -> RegisteredInstance {
     let instance = Instance::start(group, id);
     let client = Client::new(endpoints).expect("valid");
     let registration = client.register(service, group, instance.address()).id(id);
-    Kept {
+    RegisteredInstance {
         _registration: registration.start().await.expect("registered"),
         _instance: instance,
         _client: client,

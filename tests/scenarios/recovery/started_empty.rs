@@ -24,8 +24,8 @@ const SERVICES: usize = 25;
 async fn lose_all_data(cluster: &mut Cluster) {
     cluster.stop(1).await;
     cluster.destroy(1);
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
 }
 
 fn name(number: usize) -> String {
@@ -82,9 +82,9 @@ async fn report_replaces_the_route_of_a_first_registration_at_any_time() {
     cluster.register(1, "catalog", "v2", "b").await;
     // After a restart, the registry does not count as new.
     cluster.stop(1).await;
-    cluster.start_again(1).await;
-    cluster.all_ready().await;
-    report_route_of_v1(&cluster).await;
+    cluster.restart(1).await;
+    cluster.wait_until_all_ready().await;
+    report_v1_route(&cluster).await;
     is_served_by_v1(&cluster).await;
 }
 
@@ -103,12 +103,12 @@ async fn report_replaces_the_route_of_a_first_registration_in_a_lost_registry() 
         one,
     )
     .await;
-    report_route_of_v1(&cluster).await;
+    report_v1_route(&cluster).await;
     is_served_by_v1(&cluster).await;
 }
 
 /// Registers an instance of v1 that reports a route from another cluster.
-async fn report_route_of_v1(cluster: &Cluster) {
+async fn report_v1_route(cluster: &Cluster) {
     let weight = GroupWeight {
         group: "v1".to_owned(),
         basis_points: 10_000,
@@ -197,7 +197,7 @@ async fn callers_follow_a_registry_that_started_empty() {
     let _first = instance(&cluster.endpoints(), "catalog", "v1", "a").await;
     let _second = instance(&cluster.endpoints(), "catalog", "v2", "b").await;
     let caller = start_caller(&cluster.endpoints(), "catalog").await;
-    caller.reaches("v1").await;
+    caller.wait_for_group("v1").await;
 
     lose_all_data(&mut cluster).await;
     let operator = cluster.operator();
@@ -212,9 +212,9 @@ async fn callers_follow_a_registry_that_started_empty() {
     let followed = timeout(WAIT_TIMEOUT, confirmed(&operator, switched)).await;
     followed.expect("the caller follows the new registry");
     // A call that started before the switch may still be in flight.
-    caller.reaches("v2").await;
-    let before = caller.answered_by("v1");
-    caller.reaches("v2").await;
-    assert_eq!(caller.answered_by("v1"), before, "all calls go to v2");
-    caller.end_without_failure().await;
+    caller.wait_for_group("v2").await;
+    let before = caller.served_by("v1");
+    caller.wait_for_group("v2").await;
+    assert_eq!(caller.served_by("v1"), before, "all calls go to v2");
+    caller.stop_and_assert_no_failures().await;
 }

@@ -47,7 +47,7 @@ impl Action {
         let rollout = || {
             registry
                 .rollouts()
-                .of_service(&service)
+                .for_service(&service)
                 .next()
                 .expect("a rollout")
         };
@@ -135,8 +135,8 @@ impl Action {
                 replace: false,
                 change,
             }),
-            Self::Pause => steer(rollout::Action::Pause, change),
-            Self::Resume => steer(rollout::Action::Resume, change),
+            Self::Pause => update(rollout::Action::Pause, change),
+            Self::Resume => update(rollout::Action::Resume, change),
             Self::Hold => Command::MoveRollout(MoveRollout {
                 term: now.term,
                 id: rollout().id,
@@ -235,7 +235,7 @@ fn register(registry: &Registry, group: &str, is_ready: bool) -> Register {
     }
 }
 
-fn steer(action: rollout::Action, change: Change) -> Command {
+fn update(action: rollout::Action, change: Change) -> Command {
     Command::UpdateRollout(UpdateRollout {
         service: service(),
         action,

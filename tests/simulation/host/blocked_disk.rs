@@ -4,7 +4,7 @@ use trimtab_server::raft::error::FatalError;
 use trimtab_server::raft::serving::Serving;
 
 use super::Host;
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 
 impl Host {
     /// From now on, the inputs of Raft wait.
@@ -32,14 +32,14 @@ impl Host {
     /// `leader_of_others` is what the other replicas would answer.
     pub(crate) fn check_serving(&mut self, leader_of_others: Option<u64>) {
         let is_unnoticed =
-            self.is_blocked() && self.setup.planted == Some(Planted::BlockedDiskUnnoticed);
+            self.is_blocked() && self.setup.planted == Some(PlantedBug::BlockedDiskUnnoticed);
         let is_current = self.leader_if_current().is_some() || is_unnoticed;
-        let (now, leads) = (self.uptime(), self.leads());
+        let (now, leads) = (self.uptime(), self.is_leader());
         if self.is_caught_up
             && self.serving_check.observe(now, is_current, leads)
             && let Some(leader) = leader_of_others
         {
-            self.serving_check.other_is_current(now, leader);
+            self.serving_check.record_current_peer(now, leader);
         }
     }
 

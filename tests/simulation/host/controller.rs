@@ -17,7 +17,7 @@ use trimtab_server::raft::request::Input;
 
 use super::Host;
 use crate::packet::{Node, Request};
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 use crate::rollouts::DecidedMove;
 use crate::rollouts::baseline;
 
@@ -54,7 +54,7 @@ impl Host {
     /// Ends a poll whose time is over, or starts the next tick.
     pub(super) fn control_rollouts(&mut self) {
         match &self.rollouts.polling {
-            Some(polling) if polling.until <= self.now => self.judge(),
+            Some(polling) if polling.until <= self.now => self.analyze(),
             None if self.rollouts.next_tick <= self.now => self.tick_controller(),
             _ => {}
         }
@@ -63,7 +63,7 @@ impl Host {
     fn tick_controller(&mut self) {
         self.rollouts.next_tick = self.now + TICK.as_millis() as u64;
         let status = self.engine.status();
-        let term = status.leads_up_to_date.then_some(status.term);
+        let term = status.is_caught_up_leader.then_some(status.term);
         let registry = self.replica().registry().clone();
         let controller = &mut self.rollouts.controller;
         controller.take_if(|controller| Some(controller.term()) != term);
@@ -106,18 +106,18 @@ impl Host {
         let Some(polling) = polling.filter(|polling| polling.id == id) else {
             return;
         };
-        let is_planted = self.setup.planted == Some(Planted::IntervalCountsTwice);
+        let is_planted = self.setup.planted == Some(PlantedBug::IntervalCountsTwice);
         if is_planted && self.rollouts.polls.is_multiple_of(4) {
             polling.poll.add(replica, Some(totals.clone()));
         }
         polling.poll.add(replica, Some(totals));
         polling.waits_for.remove(&replica);
         if polling.waits_for.is_empty() {
-            self.judge();
+            self.analyze();
         }
     }
 
-    fn judge(&mut self) {
+    fn analyze(&mut self) {
         let rollouts = &mut self.rollouts;
         let (Some(mut polling), Some(controller)) =
             (rollouts.polling.take(), &mut rollouts.controller)
@@ -127,7 +127,7 @@ impl Host {
         for silent in polling.waits_for {
             polling.poll.add(silent, None);
         }
-        for decision in controller.judge(
+        for decision in controller.analyze(
             &polling.registry,
             &polling.poll,
             &Default::default(),
@@ -146,7 +146,7 @@ impl Host {
 
     /// Proposes a move. The replica may have lost its leadership since the decision.
     pub(super) fn propose_move(&mut self, mut command: MoveRollout) -> Input {
-        if self.setup.planted == Some(Planted::MoveWithoutTerm) {
+        if self.setup.planted == Some(PlantedBug::MoveWithoutTerm) {
             command.term = self.replica().term();
         }
         let bytes = encode_command(&Command::MoveRollout(command));

@@ -18,12 +18,12 @@ use trimtab_server::instances::lease::{LeaseSettings, LeaseTime, Lessor};
 use trimtab_server::raft::apply_listener::ApplyListener;
 use trimtab_server::raft::status::ConsensusStatus;
 
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 
 /// The lessor of one process, with planted bugs.
 #[derive(Debug)]
 pub(crate) struct SimulatedLessor {
-    planted: Option<Planted>,
+    planted: Option<PlantedBug>,
     pub(crate) inner: Lessor,
     leading: Option<u64>,
     /// The leases that a planted bug expires at the next check, whatever happened.
@@ -38,7 +38,7 @@ pub(crate) struct Observer {
 }
 
 impl SimulatedLessor {
-    pub(crate) fn new(settings: LeaseSettings, planted: Option<Planted>) -> Self {
+    pub(crate) fn new(settings: LeaseSettings, planted: Option<PlantedBug>) -> Self {
         Self {
             planted,
             inner: Lessor::new(settings),
@@ -48,7 +48,7 @@ impl SimulatedLessor {
     }
 
     fn applied(&mut self, events: &[Event]) {
-        if self.planted != Some(Planted::OneLeaseACall) {
+        if self.planted != Some(PlantedBug::OneLeasePerBatch) {
             return self.inner.on_applied(events);
         }
         let mut seen = BTreeSet::new();
@@ -56,24 +56,26 @@ impl SimulatedLessor {
             Event::LeaseGranted { key, .. } => seen.insert(key.lease),
             _ => true,
         };
-        let heard: Vec<Event> = events.iter().filter(is_first).cloned().collect();
-        self.inner.on_applied(&heard);
+        let result: Vec<Event> = events.iter().filter(is_first).cloned().collect();
+        self.inner.on_applied(&result);
     }
 
     /// Looks for expired leases after `elapsed` of real time. `last` is the last index of the log.
     pub(crate) fn check_leases(&mut self, elapsed: Duration, last: u64) -> Option<Command> {
         // With this bug, the lessor takes a pause for many checks that came in time.
         let checks = match self.planted {
-            Some(Planted::PausesCount) => (elapsed.div_duration_f64(CHECK_INTERVAL) as u32).max(1),
+            Some(PlantedBug::PausesCount) => {
+                (elapsed.div_duration_f64(CHECK_INTERVAL) as u32).max(1)
+            }
             _ => 1,
         };
         let proposals = (0..checks).filter_map(|_| self.inner.propose(elapsed / checks));
         let mut command = proposals.last()?;
         match (self.planted, &mut command) {
-            (Some(Planted::UnfencedExpiry), Command::ExpireLeases(expiries)) => {
+            (Some(PlantedBug::UnfencedExpiry), Command::ExpireLeases(expiries)) => {
                 self.unfence(expiries, last);
             }
-            (Some(Planted::NobodyExpires), Command::ExpireLeases(expiries)) => {
+            (Some(PlantedBug::LeasesNeverExpire), Command::ExpireLeases(expiries)) => {
                 expiries.expire.clear();
             }
             _ => {}
@@ -98,8 +100,10 @@ impl SimulatedLessor {
         }
         self.leading = term;
         self.inner.set_leader_term(term);
-        if let (Some(Planted::NoGrace), Some(term)) = (self.planted, term) {
-            self.inner.leases_mut().lead(LeaseTime::default(), term);
+        if let (Some(PlantedBug::NoGrace), Some(term)) = (self.planted, term) {
+            self.inner
+                .leases_mut()
+                .become_leader(LeaseTime::default(), term);
         }
     }
 }
@@ -123,7 +127,7 @@ impl ApplyListener for Observer {
     }
 
     fn role_changed(&mut self, status: &ConsensusStatus) {
-        let term = status.leads_up_to_date.then_some(status.term);
+        let term = status.is_caught_up_leader.then_some(status.term);
         self.lessor().set_leader_term(term);
     }
 }

@@ -10,22 +10,22 @@ use raft::eraftpb::{Message, MessageType};
 use trimtab_server::raft::error::FatalError;
 use trimtab_server::raft::membership::{Membership, Sender, could_change_without};
 use trimtab_server::raft::message;
-use trimtab_server::raft::node::counts_from_any_sender;
+use trimtab_server::raft::node::is_accepted_from_any_sender;
 use trimtab_server::raft::removal::RemovalNotice;
 use trimtab_server::raft::request::Input;
 use trimtab_server::raft::traits::Transport;
 
 use super::Host;
 use crate::packet::{Node, Packet, Request};
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 
 /// The time between two questions about its removal in milliseconds, as in production: before and
 /// after it knows of the removal.
-const ASK_INTERVAL: u64 = 2_000;
+const REMOVAL_CHECK_INTERVAL: u64 = 2_000;
 const FAREWELL_INTERVAL: u64 = 200;
 
 /// The time after which a member does not answer a question any more, in milliseconds.
-const ANSWER_TIMEOUT: u64 = 1_000;
+const RESPONSE_TIMEOUT: u64 = 1_000;
 
 /// Outgoing messages, with the data directory that each is for. Also the data directories of the
 /// members, and of other replicas that sent messages.
@@ -61,7 +61,7 @@ impl Transport for Outgoing {
         }
     }
 
-    fn follow(&mut self, membership: &Membership) {
+    fn set_members(&mut self, membership: &Membership) {
         let members = membership.iter().map(|(id, member)| (id, member.disk_id));
         self.members = members.collect();
         let members = &self.members;
@@ -92,7 +92,7 @@ impl Host {
         (from_disk, to_disk): (u64, u64),
         bytes: Bytes,
     ) -> Result<Option<Input>, FatalError> {
-        let unchecked = self.setup.planted == Some(Planted::DisksUnchecked);
+        let unchecked = self.setup.planted == Some(PlantedBug::DisksUnchecked);
         if to_disk != self.disk_id && !unchecked {
             return Ok(None);
         }
@@ -105,14 +105,15 @@ impl Host {
     }
 
     fn accept(&mut self, from_disk: u64, message: Message) -> Input {
-        let unchecked = self.setup.planted == Some(Planted::DisksUnchecked);
+        let unchecked = self.setup.planted == Some(PlantedBug::DisksUnchecked);
         let known = self.replica().membership().get(message.from);
         let from_disk = match known {
             Some(known) if unchecked => known.disk_id,
             Some(_) | None => {
                 let is_new = message.term >= self.replica().term();
-                let is_owed =
-                    is_new && !self.leads() && counts_from_any_sender(message.get_msg_type());
+                let is_owed = is_new
+                    && !self.is_leader()
+                    && is_accepted_from_any_sender(message.get_msg_type());
                 let transport = &mut self.engine.parts().transport;
                 transport.meet(message.from, from_disk, is_owed);
                 from_disk
@@ -139,7 +140,7 @@ impl Host {
             _ => self.now,
         };
         let may_be_replaced = could_change_without(self.id(), self.replica().roles());
-        if may_be_replaced && self.now - since > ANSWER_TIMEOUT {
+        if may_be_replaced && self.now - since > RESPONSE_TIMEOUT {
             self.unknown_senders.named.insert((from, disk));
             return true;
         }
@@ -158,7 +159,12 @@ impl Host {
     }
 
     /// Handles the answer about an unknown sender.
-    pub(super) fn told_of_voter(&mut self, id: u64, from: u64, is_voter: bool) -> Option<Input> {
+    pub(super) fn on_voter_response(
+        &mut self,
+        id: u64,
+        from: u64,
+        is_voter: bool,
+    ) -> Option<Input> {
         if id != self.incarnation {
             return None;
         }
@@ -171,29 +177,29 @@ impl Host {
     }
 
     /// Asks the other replicas whether this one was removed, as `removal` does.
-    pub(super) fn ask_whether_removed(&mut self) {
-        if self.asks_at > self.now {
+    pub(super) fn check_removal(&mut self) {
+        if self.next_removal_check > self.now {
             return;
         }
         let knows = self.replica().is_removed();
-        self.asks_at = self.now
+        self.next_removal_check = self.now
             + if knows {
                 FAREWELL_INTERVAL
             } else {
-                ASK_INTERVAL
+                REMOVAL_CHECK_INTERVAL
             };
         let me = Node::Replica(self.id());
-        let mut asked: BTreeSet<u64> = self.others().into_iter().collect();
-        asked.extend(self.removal.voters().keys());
-        asked.remove(&self.id());
-        for other in asked {
+        let mut requested: BTreeSet<u64> = self.others().into_iter().collect();
+        requested.extend(self.removal.voters().keys());
+        requested.remove(&self.id());
+        for other in requested {
             let request = Request::WasRemoved(self.disk_id);
             self.done.out.call(me, other, self.incarnation, request);
         }
     }
 
     /// What this replica knows about the removal of a disk, if it was removed.
-    pub(super) fn word_on(&self, disk_id: u64) -> Option<RemovalNotice> {
+    pub(super) fn removal_notice_for(&self, disk_id: u64) -> Option<RemovalNotice> {
         let members = self.replica().members();
         let voters = members.roles.voters.iter().map(|id| (*id, String::new()));
         members
@@ -208,12 +214,12 @@ impl Host {
 
     /// Handles the message that this replica was removed, which another one knows from the log.
     /// Answers to an earlier process are about the disk of that process, and are ignored.
-    pub(super) fn told_of_removal(&mut self, id: u64, word: RemovalNotice) -> Option<Input> {
+    pub(super) fn on_removal_notice(&mut self, id: u64, notice: RemovalNotice) -> Option<Input> {
         if id != self.incarnation {
             return None;
         }
         let now = Duration::from_millis(self.now);
-        self.removal.add(word, now);
+        self.removal.add(notice, now);
         self.removal.may_stop(now).then_some(Input::Removed)
     }
 

@@ -18,34 +18,34 @@ use trimtab_registry::revision::Position;
 use trimtab_server::api::grpc::watch_protocol::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
 use trimtab_server::callers::cluster_acks::ClusterAcks;
-use trimtab_server::cluster::NEW_FOR;
+use trimtab_server::cluster::WARMUP_PERIOD;
 use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::error::{FatalError, ProposeError};
 use trimtab_server::raft::membership::{Record, cluster_id};
-use trimtab_server::raft::request::{Answer, Input};
+use trimtab_server::raft::request::{Input, ProposalResult};
 use trimtab_server::raft::serving::Serving;
 
 use super::Host;
 use crate::packet::{Call, Confirmed, Node, Observed, Packet, Reply, Request, RouteRead, Tally};
-use crate::planted::Planted;
-use crate::scripts::what_it_asks;
+use crate::planted::PlantedBug;
+use crate::scripts::format_route;
 
 /// How long a replica waits for the acks of the others, in milliseconds.
-const GATHER_MS: u64 = 1_000;
+const ACK_TIMEOUT_MS: u64 = 1_000;
 
 /// How long a replica waits for a result in milliseconds, as in production.
-const OUTCOME_MS: u64 = 5_000;
+const OUTCOME_TIMEOUT_MS: u64 = 5_000;
 
 /// A request to the engine, and the sender of its result.
-pub(super) struct Asked {
+pub(super) struct PendingRequest {
     id: u64,
     path: Vec<Node>,
     until: u64,
-    what: What,
+    kind: PendingKind,
 }
 
-enum What {
-    Proposal(Receiver<Result<Answer, ProposeError>>),
+enum PendingKind {
+    Proposal(Receiver<Result<ProposalResult, ProposeError>>),
     Read(Receiver<Result<u64, ProposeError>>, Vec<ServiceName>),
     /// A read that shows whether an unknown lease is lost.
     Lost(Receiver<Result<u64, ProposeError>>, u64, LeaseKey),
@@ -53,7 +53,7 @@ enum What {
 }
 
 /// Acks that are being collected from all replicas.
-pub(super) struct Gathering {
+pub(super) struct AckCollection {
     id: u64,
     path: Vec<Node>,
     services: Vec<ServiceName>,
@@ -71,7 +71,7 @@ impl Host {
         let Call { id, path, request } = call;
         let relayed = path.len() > 1;
         let (here, leader) = match self.serving() {
-            Serving::Yes => (self.leads(), self.leader_id),
+            Serving::Yes => (self.is_leader(), self.leader_id),
             Serving::No { leader } => (false, leader),
         };
         match request {
@@ -84,11 +84,11 @@ impl Host {
             Request::Acks { services, revision } => self.gather(id, path, services, revision),
             Request::Observe(services) => {
                 let reply = Reply::Observed(self.observe(&services));
-                self.done.out.answer(id, path, reply);
+                self.done.out.respond(id, path, reply);
             }
             Request::Totals(services) => {
                 let reply = Reply::Totals(self.id(), self.totals(&services));
-                self.done.out.answer(id, path, reply);
+                self.done.out.respond(id, path, reply);
             }
             Request::Move(command) => return Some(self.propose_move(command)),
             // The sender has given up, and this has cancelled the call.
@@ -99,8 +99,8 @@ impl Host {
                 return Some(Input::TransferLeadership(Some(to), reply));
             }
             Request::WasRemoved(disk_id) => {
-                let word = self.word_on(disk_id);
-                self.done.out.answer(id, path, Reply::Removed(word));
+                let notice = self.removal_notice_for(disk_id);
+                self.done.out.respond(id, path, Reply::Removed(notice));
             }
             // A replica that waits to join knows no members.
             Request::IsVoter(_) if self.replica().membership().is_empty() => {}
@@ -108,7 +108,7 @@ impl Host {
                 let is_voter = self.replica().roles().voters.contains(&replica);
                 self.done
                     .out
-                    .answer(id, path, Reply::Voter(replica, is_voter));
+                    .respond(id, path, Reply::Voter(replica, is_voter));
             }
             request if !relayed && leader != 0 && leader != self.id() => {
                 let mut path = path;
@@ -118,7 +118,7 @@ impl Host {
                 self.done.out.sends.push((to, Packet::Call(call)));
             }
             Request::Change { .. } => {
-                self.done.out.answer(id, path, Reply::NotDone);
+                self.done.out.respond(id, path, Reply::NotDone);
             }
             Request::Renew { .. } | Request::Broken { .. } | Request::Transfer(_) => {}
         }
@@ -131,16 +131,16 @@ impl Host {
         let missing = (self.observer.lessor().inner).renew(via, std::slice::from_ref(&key))?;
         if missing.is_empty() {
             let reply = self.renewed(&key, false);
-            self.done.out.answer(id, path, reply);
+            self.done.out.respond(id, path, reply);
             return None;
         }
-        let (reply, answer) = channel();
-        let what = What::Lost(answer, via, key);
-        self.asked.push(Asked {
+        let (reply, response) = channel();
+        let kind = PendingKind::Lost(response, via, key);
+        self.pending.push(PendingRequest {
             id,
             path,
-            until: self.now + OUTCOME_MS,
-            what,
+            until: self.now + OUTCOME_TIMEOUT_MS,
+            kind,
         });
         Some(Input::Read(reply))
     }
@@ -149,25 +149,25 @@ impl Host {
     /// removed or replaced.
     fn change(&mut self, id: u64, path: Vec<Node>, change: Change) -> Input {
         let own = self.id();
-        let makes_way = match change {
+        let steps_down = match change {
             Change::Add { .. } => false,
             Change::Promote { replacing, .. } => replacing == Some(own),
             Change::Remove { id, .. } | Change::RemoveDisk { id, .. } => {
                 id == own && self.replica().roles().voters != [own]
             }
         };
-        if makes_way {
-            self.done.out.answer(id, path, Reply::NotDone);
+        if steps_down {
+            self.done.out.respond(id, path, Reply::NotDone);
             let (reply, _answer) = channel();
             return Input::TransferLeadership(None, reply);
         }
-        let (reply, answer) = channel();
-        let what = What::Change(answer);
-        self.asked.push(Asked {
+        let (reply, response) = channel();
+        let kind = PendingKind::Change(response);
+        self.pending.push(PendingRequest {
             id,
             path,
-            until: self.now + OUTCOME_MS,
-            what,
+            until: self.now + OUTCOME_TIMEOUT_MS,
+            kind,
         });
         Input::Change(change, Record::default(), reply)
     }
@@ -188,59 +188,63 @@ impl Host {
     }
 
     pub(super) fn proposal(&mut self, id: u64, path: Vec<Node>, bytes: Bytes) -> Input {
-        let (reply, answer) = channel();
-        let what = What::Proposal(answer);
-        self.asked.push(Asked {
+        let (reply, response) = channel();
+        let kind = PendingKind::Proposal(response);
+        self.pending.push(PendingRequest {
             id,
             path,
-            until: self.now + OUTCOME_MS,
-            what,
+            until: self.now + OUTCOME_TIMEOUT_MS,
+            kind,
         });
         Input::Propose(vec![(bytes, reply)])
     }
 
     fn read(&mut self, id: u64, path: Vec<Node>, services: Vec<ServiceName>) -> Option<Input> {
-        if self.setup.planted == Some(Planted::ReadWithoutBarrier) && self.is_caught_up {
+        if self.setup.planted == Some(PlantedBug::ReadWithoutBarrier) && self.is_caught_up {
             let applied = self.engine.registry().borrow().applied().index;
             let reads = self.routes(&services);
-            self.done.out.answer(id, path, Reply::Read(applied, reads));
+            self.done.out.respond(id, path, Reply::Read(applied, reads));
             return None;
         }
-        let (reply, answer) = channel();
-        let what = What::Read(answer, services);
-        self.asked.push(Asked {
+        let (reply, response) = channel();
+        let kind = PendingKind::Read(response, services);
+        self.pending.push(PendingRequest {
             id,
             path,
-            until: self.now + OUTCOME_MS,
-            what,
+            until: self.now + OUTCOME_TIMEOUT_MS,
+            kind,
         });
         Some(Input::Read(reply))
     }
 
     /// Sends the answers that are ready.
-    pub(super) fn answer_asked(&mut self) -> Result<(), FatalError> {
-        for mut asked in std::mem::take(&mut self.asked) {
-            let reply = match &mut asked.what {
-                What::Proposal(answer) => match answer.try_recv() {
-                    Err(TryRecvError::Empty) if self.is_told_too_early() => Some(Reply::NotDone),
+    pub(super) fn respond_to_pending(&mut self) -> Result<(), FatalError> {
+        for mut pending in std::mem::take(&mut self.pending) {
+            let reply = match &mut pending.kind {
+                PendingKind::Proposal(response) => match response.try_recv() {
+                    Err(TryRecvError::Empty) if self.reports_failure_early() => {
+                        Some(Reply::NotDone)
+                    }
                     Err(TryRecvError::Empty) => None,
-                    Ok(Ok(Answer { index, result })) => Some(Reply::Decided { index, result }),
+                    Ok(Ok(ProposalResult { index, result })) => {
+                        Some(Reply::Decided { index, result })
+                    }
                     Ok(Err(ProposeError::Unknown { .. })) => Some(Reply::Unknown),
                     Ok(Err(_)) | Err(TryRecvError::Closed) => Some(Reply::NotDone),
                 },
-                What::Read(answer, services) => match answer.try_recv() {
+                PendingKind::Read(response, services) => match response.try_recv() {
                     Err(TryRecvError::Empty) => None,
                     Ok(Ok(index)) => Some(Reply::Read(index, self.routes(services))),
                     Ok(Err(_)) | Err(TryRecvError::Closed) => Some(Reply::NotDone),
                 },
-                What::Change(answer) => match answer.try_recv() {
+                PendingKind::Change(response) => match response.try_recv() {
                     Err(TryRecvError::Empty) => None,
                     Ok(Ok(index)) => Some(Reply::Changed(index)),
                     Ok(Err(ProposeError::Unknown { .. })) => Some(Reply::Unknown),
-                    Ok(Err(ProposeError::Members(_))) => Some(Reply::Refused),
+                    Ok(Err(ProposeError::Members(_))) => Some(Reply::Rejected),
                     Ok(Err(_)) | Err(TryRecvError::Closed) => Some(Reply::NotDone),
                 },
-                What::Lost(answer, via, key) => match answer.try_recv() {
+                PendingKind::Lost(response, via, key) => match response.try_recv() {
                     Err(TryRecvError::Empty) => None,
                     Ok(Ok(_)) => {
                         let renewed = self
@@ -256,18 +260,20 @@ impl Host {
                 },
             };
             match reply {
-                None if asked.until <= self.now => {
-                    self.done.out.answer(asked.id, asked.path, Reply::Unknown);
+                None if pending.until <= self.now => {
+                    self.done
+                        .out
+                        .respond(pending.id, pending.path, Reply::Unknown);
                 }
-                None => self.asked.push(asked),
-                Some(reply) => self.done.out.answer(asked.id, asked.path, reply),
+                None => self.pending.push(pending),
+                Some(reply) => self.done.out.respond(pending.id, pending.path, reply),
             }
         }
         Ok(())
     }
 
-    fn is_told_too_early(&self) -> bool {
-        self.setup.planted == Some(Planted::UnknownIsFailed) && self.leader_id == 0
+    fn reports_failure_early(&self) -> bool {
+        self.setup.planted == Some(PlantedBug::UnknownIsFailed) && self.leader_id == 0
     }
 
     fn routes(&self, services: &[ServiceName]) -> Vec<RouteRead> {
@@ -281,7 +287,7 @@ impl Host {
             Some(RouteRead {
                 service: name.clone(),
                 revision: service.route_revision().0,
-                route: what_it_asks(service.route()?),
+                route: format_route(service.route()?),
                 policy: service.route()?.policy,
                 instances: service
                     .instances()
@@ -295,7 +301,7 @@ impl Host {
 
     /// A caller opens a watch stream. `newest` is the last position that any replica has applied.
     pub(crate) fn open_stream(&mut self, stream: u64, newest: Position) {
-        let serves_all = self.setup.planted == Some(Planted::ServesBeforeCaughtUp);
+        let serves_all = self.setup.planted == Some(PlantedBug::ServesBeforeCaughtUp);
         if !self.is_caught_up && !serves_all || self.stopping {
             self.done.flows.push((stream, None));
             return;
@@ -303,7 +309,7 @@ impl Host {
         let views = Arc::clone(&self.observer.views);
         let origin = ReplicaInfo {
             replica: self.id(),
-            cluster: cluster_id(&self.setup.founders),
+            cluster: cluster_id(&self.setup.initial_members),
             warmup_remaining: self.warmup_remaining(),
             is_current: self.engine.registry().borrow().applied() == newest,
             ..ReplicaInfo::default()
@@ -318,29 +324,29 @@ impl Host {
         );
         self.streams.insert(stream, watching);
         // Otherwise the new stream would not be polled.
-        self.news.0.store(true, Ordering::Relaxed);
+        self.wake_flag.0.store(true, Ordering::Relaxed);
     }
 
     /// How long the registry still counts as new, as in `grpc::context`. Only the process that
     /// founded the registry knows it.
     fn warmup_remaining(&self) -> Option<Duration> {
-        let left = NEW_FOR.checked_sub(self.uptime())?;
-        (self.has_founded && !left.is_zero()).then_some(left)
+        let left = WARMUP_PERIOD.checked_sub(self.uptime())?;
+        (self.has_bootstrapped && !left.is_zero()).then_some(left)
     }
 
     /// Handles a message from a caller on its stream.
-    pub(crate) fn ask_on_stream(&mut self, stream: u64, request: WatchRequest) {
+    pub(crate) fn on_stream_request(&mut self, stream: u64, request: WatchRequest) {
         let age = Duration::from_millis(self.now - self.started);
         let Some(watching) = self.streams.get_mut(&stream) else {
             return;
         };
         match watching.handle_request(age, request) {
             Ok(None) => {}
-            Ok(Some(kind)) => self.say(stream, Some(kind)),
+            Ok(Some(kind)) => self.send_on_stream(stream, Some(kind)),
             Err(_) => self.end_stream(stream),
         }
-        self.news.0.store(true, Ordering::Relaxed);
-        self.tell_news();
+        self.wake_flag.0.store(true, Ordering::Relaxed);
+        self.flush_streams();
     }
 
     /// The replica ends a stream.
@@ -353,7 +359,7 @@ impl Host {
     /// whichever side ended the stream.
     pub(crate) fn drop_stream(&mut self, stream: u64) {
         if let Some(mut watching) = self.streams.remove(&stream) {
-            watching.stream_broke(self.uptime());
+            watching.on_disconnect(self.uptime());
         }
     }
 
@@ -366,10 +372,10 @@ impl Host {
         self.streams.contains_key(&stream)
     }
 
-    pub(super) fn say_goodbye(&mut self) {
+    pub(super) fn send_going_away(&mut self) {
         let streams: Vec<u64> = self.streams.keys().copied().collect();
         for stream in streams {
-            self.say(
+            self.send_on_stream(
                 stream,
                 Some(watch_response::Kind::GoingAway(GoingAway::default())),
             );
@@ -377,18 +383,18 @@ impl Host {
         }
     }
 
-    pub(super) fn say_cut_off(&mut self, cut_off: bool) {
+    pub(super) fn send_possibly_stale(&mut self, cut_off: bool) {
         if self.cut_off == cut_off {
             return;
         }
         self.cut_off = cut_off;
         let streams: Vec<u64> = self.streams.keys().copied().collect();
         for stream in streams {
-            self.say(stream, None);
+            self.send_on_stream(stream, None);
         }
     }
 
-    fn say(&mut self, stream: u64, kind: Option<watch_response::Kind>) {
+    fn send_on_stream(&mut self, stream: u64, kind: Option<watch_response::Kind>) {
         let possibly_stale = self.cut_off;
         let response = WatchResponse {
             kind,
@@ -398,16 +404,16 @@ impl Host {
     }
 
     /// Sends the new messages of all streams.
-    pub(super) fn tell_news(&mut self) {
-        while self.news.0.swap(false, Ordering::Relaxed) {
+    pub(super) fn flush_streams(&mut self) {
+        while self.wake_flag.0.swap(false, Ordering::Relaxed) {
             let context = Context::from_waker(&self.waker);
-            let mut said = Vec::new();
+            let mut response = Vec::new();
             for (stream, watching) in &mut self.streams {
-                while let Poll::Ready(news) = watching.poll_update(&context) {
-                    said.push((*stream, news.decoded(self.cut_off)));
+                while let Poll::Ready(wake_flag) = watching.poll_update(&context) {
+                    response.push((*stream, wake_flag.decoded(self.cut_off)));
                 }
             }
-            for (stream, arrived) in said {
+            for (stream, arrived) in response {
                 let arrived = arrived.expect("what production encodes can be decoded");
                 self.done.flows.push((stream, Some(arrived)));
             }
@@ -417,7 +423,7 @@ impl Host {
     fn observe(&self, services: &[ServiceName]) -> Observed {
         Observed {
             from: self.id(),
-            confirmed: self.confirmations(services),
+            confirmed: self.service_acks(services),
             members: self.member_ids().collect(),
         }
     }
@@ -427,10 +433,10 @@ impl Host {
         members.map(|(id, _)| id)
     }
 
-    fn confirmations(&self, services: &[ServiceName]) -> Vec<Confirmed> {
+    fn service_acks(&self, services: &[ServiceName]) -> Vec<Confirmed> {
         let mut all = Vec::new();
         for service in services {
-            for confirmation in self.callers.confirmations(self.uptime(), service) {
+            for confirmation in self.callers.service_acks(self.uptime(), service) {
                 all.push(Confirmed {
                     service: service.clone(),
                     caller_id: confirmation.caller_id,
@@ -446,7 +452,7 @@ impl Host {
         let number = self.last_id;
         let others = self.others().into_iter();
         let waits_for: BTreeSet<u64> = match self.setup.planted {
-            Some(Planted::AcksOfOneReplica) => BTreeSet::new(),
+            Some(PlantedBug::AcksOfOneReplica) => BTreeSet::new(),
             _ => others.collect(),
         };
         for other in &waits_for {
@@ -459,11 +465,11 @@ impl Host {
         let mut acks = ClusterAcks::default();
         // With the planted bug, members that were not asked count as if they had no callers.
         for member in self.member_ids().filter(|id| !waits_for.contains(id)) {
-            acks.add_answer(member, AcksResponse::default());
+            acks.add_response(member, AcksResponse::default());
         }
-        self.gathering.insert(
+        self.ack_collections.insert(
             number,
-            Gathering {
+            AckCollection {
                 id,
                 path,
                 services,
@@ -480,7 +486,7 @@ impl Host {
 
     /// Handles the confirmations that another replica has received.
     pub(super) fn observed(&mut self, number: u64, observed: Observed) {
-        let Some(gathering) = self.gathering.get_mut(&number) else {
+        let Some(collection) = self.ack_collections.get_mut(&number) else {
             return;
         };
         let from = observed.from;
@@ -491,40 +497,44 @@ impl Host {
             revision: confirmed.revision,
             ..CallerAck::default()
         });
-        let answer = AcksResponse {
+        let response = AcksResponse {
             acks: acks.collect(),
             members: observed.members.into_iter().collect(),
             ..AcksResponse::default()
         };
-        gathering.acks.add_answer(from, answer);
-        gathering.waits_for.remove(&from);
-        if gathering.waits_for.is_empty() {
-            self.tell_acks(number);
+        collection.acks.add_response(from, response);
+        collection.waits_for.remove(&from);
+        if collection.waits_for.is_empty() {
+            self.send_acks(number);
         }
     }
 
-    fn tell_acks(&mut self, number: u64) {
-        let Some(gathering) = self.gathering.remove(&number) else {
+    fn send_acks(&mut self, number: u64) {
+        let Some(collection) = self.ack_collections.remove(&number) else {
             return;
         };
-        let acks = gathering.acks.acks(&gathering.services, gathering.revision);
+        let acks = collection
+            .acks
+            .acks(&collection.services, collection.revision);
         let tally = Tally {
-            since: gathering.since,
-            members: gathering.members,
+            since: collection.since,
+            members: collection.members,
             // The simulation does not model which callers a silent replica has.
-            is_complete: acks.complete() && !gathering.is_behind && gathering.waits_for.is_empty(),
+            is_complete: acks.complete()
+                && !collection.is_behind
+                && collection.waits_for.is_empty(),
         };
         let reply = Reply::Acks(tally);
-        self.done.out.answer(gathering.id, gathering.path, reply);
+        self.done.out.respond(collection.id, collection.path, reply);
     }
 
-    pub(super) fn end_gathering(&mut self) {
-        let late: Vec<u64> = (self.gathering.iter())
-            .filter(|(_, gathering)| gathering.since + GATHER_MS <= self.now)
+    pub(super) fn expire_ack_collections(&mut self) {
+        let late: Vec<u64> = (self.ack_collections.iter())
+            .filter(|(_, collection)| collection.since + ACK_TIMEOUT_MS <= self.now)
             .map(|(number, _)| *number)
             .collect();
         for number in late {
-            self.tell_acks(number);
+            self.send_acks(number);
         }
     }
 }

@@ -9,20 +9,20 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_server::callers::views::store::Views;
-use trimtab_server::raft::entry::command_of;
+use trimtab_server::raft::entry::entry_command;
 use trimtab_server::raft::storage::error::StorageError;
 use trimtab_server::raft::storage::records::{LogPosition, SnapshotFile};
-use trimtab_server::raft::storage::recovery::Saved;
+use trimtab_server::raft::storage::recovery::PersistedState;
 use trimtab_server::raft::storage::store::{Round, Storage};
 use trimtab_server::raft::traits::ReplicaStorage;
 
 use super::observer::publish;
 use crate::disk::Disk;
-use crate::planted::Planted;
+use crate::planted::PlantedBug;
 
 /// A round that a planted bug writes later.
 #[derive(Debug)]
-struct Late {
+struct DeferredWrite {
     entries: Vec<Entry>,
     hard_state: HardState,
 }
@@ -32,7 +32,7 @@ struct Late {
 pub(crate) struct SimulatedStore {
     storage: Storage,
     disk: Disk,
-    planted: Option<Planted>,
+    planted: Option<PlantedBug>,
     /// Log entries that were not reported as applied yet.
     log: BTreeMap<u64, Entry>,
     /// The index of an installed snapshot that was not reported yet.
@@ -40,7 +40,7 @@ pub(crate) struct SimulatedStore {
     last_index: u64,
     /// Term and index of the last entry that was kept, or of the snapshot.
     pub(super) last: (u64, u64),
-    unwritten: Option<Late>,
+    unwritten: Option<DeferredWrite>,
     views: Arc<Views>,
     /// For a planted bug: the registry after the last round, and the later entries that were
     /// published.
@@ -51,7 +51,7 @@ impl SimulatedStore {
     pub(crate) fn new(
         storage: Storage,
         disk: Disk,
-        planted: Option<Planted>,
+        planted: Option<PlantedBug>,
         views: Arc<Views>,
     ) -> Self {
         Self {
@@ -73,7 +73,7 @@ impl SimulatedStore {
     pub(crate) fn applied(&mut self, applied: &Registry) -> (Option<u64>, Vec<Entry>) {
         let rest = self.log.split_off(&(applied.applied().index + 1));
         let entries = std::mem::replace(&mut self.log, rest);
-        if self.planted == Some(Planted::PublishBeforeCommit) {
+        if self.planted == Some(PlantedBug::PublishBeforeCommit) {
             self.early.0 = applied.clone();
         }
         (self.installed.take(), entries.into_values().collect())
@@ -87,7 +87,7 @@ impl SimulatedStore {
     /// Replaces the error of a write in which the process is killed. The process must not handle
     /// that error as a disk failure.
     fn survived<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
-        if result.is_err() && self.disk.is_doomed() {
+        if result.is_err() && self.disk.is_losing_power() {
             return Err(StorageError::Inconsistent {
                 path: PathBuf::new(),
                 reason: "the process was killed".to_owned(),
@@ -103,7 +103,7 @@ impl SimulatedStore {
         hard_state: &HardState,
     ) -> Result<(), StorageError> {
         let mut entries = std::borrow::Cow::Borrowed(entries);
-        if self.planted == Some(Planted::LostTruncation) {
+        if self.planted == Some(PlantedBug::LostTruncation) {
             let last = self.last_index;
             entries.to_mut().retain(|entry| entry.index > last);
         }
@@ -118,13 +118,13 @@ impl SimulatedStore {
         self.survived(saved)
     }
 
-    fn note_last(&mut self, entries: &[Entry]) {
+    fn record_last(&mut self, entries: &[Entry]) {
         if let Some(entry) = entries.last() {
             self.last = (entry.term, entry.index);
         }
     }
 
-    fn note(&mut self, entry: &Entry) {
+    fn record(&mut self, entry: &Entry) {
         self.log.insert(entry.index, entry.clone());
     }
 
@@ -132,16 +132,16 @@ impl SimulatedStore {
         if let Some(snapshot) = round.installed {
             self.last_index = index_of(snapshot);
         }
-        self.write_late()?;
+        self.flush_deferred()?;
         match self.planted {
-            Some(Planted::AcknowledgeBeforeSync) if round.installed.is_none() => {
-                self.unwritten = Some(Late {
+            Some(PlantedBug::AcknowledgeBeforeSync) if round.installed.is_none() => {
+                self.unwritten = Some(DeferredWrite {
                     entries: round.entries.to_vec(),
                     hard_state: *round.hard_state,
                 });
                 Ok(())
             }
-            Some(Planted::ForgottenVote) if round.entries.is_empty() => {
+            Some(PlantedBug::ForgottenVote) if round.entries.is_empty() => {
                 let forgetful = HardState {
                     vote: 0,
                     ..*round.hard_state
@@ -152,7 +152,7 @@ impl SimulatedStore {
         }
     }
 
-    fn write_late(&mut self) -> Result<(), StorageError> {
+    fn flush_deferred(&mut self) -> Result<(), StorageError> {
         match self.unwritten.take() {
             Some(late) => self.write(None, &late.entries, &late.hard_state),
             None => Ok(()),
@@ -168,7 +168,7 @@ impl SimulatedStore {
                 index: entry.index,
                 term: entry.term,
             };
-            let Ok(Some(command)) = command_of(entry) else {
+            let Ok(Some(command)) = entry_command(entry) else {
                 registry.skip(at);
                 continue;
             };
@@ -191,20 +191,20 @@ impl ReplicaStorage for SimulatedStore {
         self.survived(reopened)
     }
 
-    fn load(&mut self) -> Result<Option<Saved>, StorageError> {
+    fn load(&mut self) -> Result<Option<PersistedState>, StorageError> {
         let loaded = self.storage.load();
         let saved = self.survived(loaded)?;
         if let Some(saved) = &saved {
             let at = index_of(&saved.snapshot);
             // A new replica has no snapshot.
             self.installed = Some(at).filter(|at| *at > 0);
-            self.last = place_of(&saved.snapshot);
+            self.last = position_of(&saved.snapshot);
             self.last_index = saved.entries.last().map_or(at, |entry| entry.index);
             self.log.clear();
             for entry in saved.entries.iter().filter(|entry| entry.index > at) {
-                self.note(entry);
+                self.record(entry);
             }
-            self.note_last(&saved.entries);
+            self.record_last(&saved.entries);
         }
         Ok(saved)
     }
@@ -214,16 +214,16 @@ impl ReplicaStorage for SimulatedStore {
         if let Some(snapshot) = round.installed {
             self.log.clear();
             self.installed = Some(index_of(snapshot));
-            self.last = place_of(snapshot);
+            self.last = position_of(snapshot);
         }
         if let Some(first) = round.entries.first() {
             self.log.split_off(&first.index);
         }
         for entry in round.entries {
-            self.note(entry);
+            self.record(entry);
         }
-        self.note_last(round.entries);
-        if self.planted == Some(Planted::PublishBeforeCommit) {
+        self.record_last(round.entries);
+        if self.planted == Some(PlantedBug::PublishBeforeCommit) {
             self.publish_early();
         }
         Ok(())
@@ -235,17 +235,17 @@ impl ReplicaStorage for SimulatedStore {
         base: LogPosition,
         hard_state: &HardState,
     ) -> Result<(), StorageError> {
-        self.write_late()?;
+        self.flush_deferred()?;
         let compacted = self.storage.compact(snapshot, base, hard_state);
         self.survived(compacted)
     }
 }
 
 fn index_of(snapshot: &Snapshot) -> u64 {
-    place_of(snapshot).1
+    position_of(snapshot).1
 }
 
-fn place_of(snapshot: &Snapshot) -> (u64, u64) {
+fn position_of(snapshot: &Snapshot) -> (u64, u64) {
     let metadata = snapshot.metadata.as_ref();
     metadata.map_or((0, 0), |metadata| (metadata.term, metadata.index))
 }

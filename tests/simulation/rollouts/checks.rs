@@ -25,7 +25,7 @@ pub(crate) struct RolloutLedger {
     /// The share of failed calls of each release. The default is 0.
     pub(super) failing_percent: BTreeMap<Release, u64>,
     /// All calls that were reported to any replica.
-    pub(super) requests: BTreeMap<Release, Made>,
+    pub(super) requests: BTreeMap<Release, RequestCounts>,
     /// Whether services get worse and callers fall silent. The operator then only ends pauses.
     pub(crate) has_incidents: bool,
     pub(super) outage_until: u64,
@@ -40,7 +40,7 @@ pub(crate) struct RolloutLedger {
 
 /// The calls to a release, and those of them from before it began to fail.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Made {
+pub(super) struct RequestCounts {
     pub(super) all: u64,
     pub(super) healthy: u64,
     /// The further calls that it would have had if all callers had known the newest weights.
@@ -51,7 +51,7 @@ pub(super) struct Made {
 #[derive(Debug)]
 struct CurrentStep {
     since: u64,
-    requests_before: BTreeMap<Release, Made>,
+    requests_before: BTreeMap<Release, RequestCounts>,
     /// The highest progress of the rollout so far.
     highest: usize,
     was_paused: bool,
@@ -67,7 +67,7 @@ fn release(canary: &Canary, group: &GroupName) -> Release {
 
 fn restarts(canary: &Canary) -> usize {
     let restarts = canary.restarts.iter();
-    restarts.filter(|restart| restart.is_of_canary).count()
+    restarts.filter(|restart| restart.is_canary).count()
 }
 
 /// 0 before the first step. It grows by one with each step, and with the end of the last one.
@@ -93,7 +93,7 @@ impl RolloutLedger {
     }
 
     /// Records the calls that each canary misses in a report that follows the weights of `known`.
-    pub(super) fn note_missed_requests(&mut self, known: &Registry, newest: &Registry) {
+    pub(super) fn record_missed_requests(&mut self, known: &Registry, newest: &Registry) {
         let rollouts = newest.rollouts().open();
         for canary in rollouts.flat_map(|rollout| &rollout.canaries) {
             let missed = newest
@@ -110,7 +110,7 @@ impl RolloutLedger {
     /// The judge compares the ratio of the canary's calls to those of its controls. So "many" is a
     /// tenth of the smaller share, which is that of the controls above 50%.
     fn misses_requests(&self, canary: &Canary, step: &CurrentStep) -> bool {
-        let in_step = |group, count: fn(&Made) -> u64| {
+        let in_step = |group, count: fn(&RequestCounts) -> u64| {
             let release = release(canary, group);
             let before = step.requests_before.get(&release).map_or(0, count);
             self.requests.get(&release).map_or(0, count) - before
@@ -143,7 +143,7 @@ impl RolloutLedger {
                     let checkpoint = RolloutCheckpoint::decode(rollout.checkpoint.clone());
                     !is_comparable
                         || self.outage_until > 0
-                        || is_way_back_blocked(registry, rollout, &checkpoint.unwrap_or_default())
+                        || is_rollback_blocked(registry, rollout, &checkpoint.unwrap_or_default())
                 }
             };
             rollout.state == State::Held && may_stay
@@ -168,12 +168,12 @@ impl RolloutLedger {
                 let seen = seen.ok_or("a move was applied in a later term")?;
                 // A control can become ready while a hold is on its way. A hold that lasts is
                 // proposed again with each checkpoint, and so is checked again.
-                check_promises(seen, old, asked)?;
+                check_guarantees(seen, old, asked)?;
                 self.check_move(old, asked, time)?;
             }
         }
         if is_accepted {
-            self.note_request((before, now), at, command)?;
+            self.record_request((before, now), at, command)?;
         }
         for new in now.rollouts().open().chain(now.rollouts().closed()) {
             let old = before.rollouts().get(new.id);
@@ -184,12 +184,17 @@ impl RolloutLedger {
         self.check_weights(now)
     }
 
-    fn check_move(&mut self, old: &Rollout, asked: &MoveRollout, time: u64) -> Result<(), String> {
+    fn check_move(
+        &mut self,
+        old: &Rollout,
+        request: &MoveRollout,
+        time: u64,
+    ) -> Result<(), String> {
         let step = &self.steps[&old.id];
         let elapsed = (time - step.since) * (1_000 + DRIFT_MAX) / 1_000;
-        self.check_judged(old, asked, elapsed)?;
+        self.check_analyzed(old, request, elapsed)?;
         let mut canaries = old.canaries.iter();
-        match asked.to {
+        match request.to {
             Move::StepBack => {
                 self.counts.steps_back += 1;
                 let fails = canaries.any(|canary| {
@@ -205,7 +210,7 @@ impl RolloutLedger {
             }
             Move::Return => {
                 let is_control_bad = canaries.any(|canary| !self.has_healthy_controls(canary));
-                let is_healthy = asked.finding.cause == Cause::None;
+                let is_healthy = request.finding.cause == Cause::None;
                 // An outage during a step back looks like the harm of that step back.
                 let has_had_outage = self.outage_until > step.since;
                 ensure(
@@ -224,8 +229,8 @@ impl RolloutLedger {
                 self.counts.shipped += u64::from(ships);
                 Ok(())
             }
-            Move::RollBack | Move::TryRollBack if asked.finding.cause != Cause::CanaryGone => {
-                self.counts.refused_releases += 1;
+            Move::RollBack | Move::TryRollBack if request.finding.cause != Cause::CanaryGone => {
+                self.counts.rolled_back_releases += 1;
                 let is_bad =
                     canaries.any(|canary| self.canary_failing(canary) > 0 || restarts(canary) > 3);
                 ensure(is_bad, "the leader rolled a healthy release back")
@@ -236,26 +241,31 @@ impl RolloutLedger {
 
     /// Checks that the leaders have not judged more calls or more time than the step has had. And
     /// that no step passes in silence, and no release ships while its last reported calls fail.
-    fn check_judged(&self, old: &Rollout, asked: &MoveRollout, elapsed: u64) -> Result<(), String> {
-        let checkpoint = RolloutCheckpoint::decode(asked.checkpoint.clone());
+    fn check_analyzed(
+        &self,
+        old: &Rollout,
+        request: &MoveRollout,
+        elapsed: u64,
+    ) -> Result<(), String> {
+        let checkpoint = RolloutCheckpoint::decode(request.checkpoint.clone());
         let checkpoint = checkpoint.map_err(|error| error.to_string())?;
         ensure(
             checkpoint.step == old.position(),
             "a move is about another step",
         )?;
-        let judged_time = u64::from(checkpoint.intervals * old.plan.step_seconds) * 1_000;
-        ensure(judged_time <= elapsed, "time was judged twice")?;
+        let analyzed_time = u64::from(checkpoint.intervals * old.plan.step_seconds) * 1_000;
+        ensure(analyzed_time <= elapsed, "time was judged twice")?;
         let before = &self.steps[&old.id].requests_before;
         for (canary, service) in old.canaries.iter().zip(&checkpoint.services) {
-            let made = |group, of: fn(&Made) -> u64| {
+            let made = |group, of: fn(&RequestCounts) -> u64| {
                 let release = release(canary, group);
                 self.requests.get(&release).map_or(0, of) - before.get(&release).map_or(0, of)
             };
             let analysis = service.analysis.clone().unwrap_or_default();
-            let judged = [analysis.canary_requests, analysis.control_requests];
-            if asked.to == Move::Advance && old.step.is_some() {
-                ensure(judged != [0, 0], "a step passed in silence")?;
-                let has_seen_failures = judged[0] > made(&canary.group, |made| made.healthy);
+            let evaluated = [analysis.canary_requests, analysis.control_requests];
+            if request.to == Move::Advance && old.step.is_some() {
+                ensure(evaluated != [0, 0], "a step passed in silence")?;
+                let has_seen_failures = evaluated[0] > made(&canary.group, |made| made.healthy);
                 let is_bad = has_seen_failures && self.has_healthy_controls(canary);
                 ensure(
                     !(old.is_at_last_step() && is_bad),
@@ -264,15 +274,17 @@ impl RolloutLedger {
             }
             let made = |group| made(group, |made| made.all);
             let made = [made(&canary.group), canary.controls.iter().map(made).sum()];
-            if judged[0] > made[0] || judged[1] > made[1] {
-                return Err(format!("{judged:?} calls were judged, {made:?} were made"));
+            if evaluated[0] > made[0] || evaluated[1] > made[1] {
+                return Err(format!(
+                    "{evaluated:?} calls were judged, {made:?} were made"
+                ));
             }
         }
         Ok(())
     }
 
     /// Records what an accepted request of the operator has rolled back or retried.
-    fn note_request(
+    fn record_request(
         &mut self,
         (before, now): (&Registry, &Registry),
         at: Position,
@@ -286,7 +298,7 @@ impl RolloutLedger {
                 }
             }
             Command::UpdateRollout(asked) if asked.action == Action::Abort => {
-                let state = now.rollouts().of_service(&asked.service).next();
+                let state = now.rollouts().for_service(&asked.service).next();
                 let state = state.map(|rollout| rollout.state);
                 ensure(state == Some(State::RolledBack), "an abort had no effect")?;
             }
@@ -299,7 +311,7 @@ impl RolloutLedger {
                     if named.contains(&target.undo) {
                         let has_ended = now.live_canary(&target.service).is_none();
                         ensure(has_ended, "a rollout outlived the rollback of its canary")?;
-                        self.note_rollback(before, canary);
+                        self.record_rollback(before, canary);
                     }
                 }
             }
@@ -309,7 +321,7 @@ impl RolloutLedger {
     }
 
     /// A standby group stays available as a release to return to, also if it is a canary.
-    fn note_rollback(&mut self, before: &Registry, canary: &Canary) {
+    fn record_rollback(&mut self, before: &Registry, canary: &Canary) {
         let service = before.service(&canary.service);
         let state = service.and_then(|service| service.group_state(&canary.group));
         if state != Some(GroupState::Standby) {
@@ -389,7 +401,7 @@ impl RolloutLedger {
             let live = now.live_canary(&canary.service);
             let is_continued = live.is_some_and(|live| live.group == canary.group);
             if new.state == State::RolledBack && !is_continued {
-                self.note_rollback(before, canary);
+                self.record_rollback(before, canary);
             }
         }
         Ok(())
@@ -416,8 +428,12 @@ impl RolloutLedger {
 }
 
 /// Checks the two promises of the table of moves, by the verdict that the move has stored.
-fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Result<(), String> {
-    let checkpoint = RolloutCheckpoint::decode(asked.checkpoint.clone()).unwrap_or_default();
+fn check_guarantees(
+    registry: &Registry,
+    old: &Rollout,
+    request: &MoveRollout,
+) -> Result<(), String> {
+    let checkpoint = RolloutCheckpoint::decode(request.checkpoint.clone()).unwrap_or_default();
     let verdicts = || {
         checkpoint
             .services
@@ -428,7 +444,7 @@ fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Re
     let mut signals = verdicts().flat_map(|verdict| &verdict.signals);
     let is_canary_worse =
         signals.any(|signal| signal.verdict() == SignalVerdict::Fail && signal.name != "service");
-    match asked.to {
+    match request.to {
         Move::StepBack | Move::RollBack | Move::TryRollBack => {
             ensure(!is_control_worse, "a worse control got calls")
         }
@@ -438,22 +454,22 @@ fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Re
         ),
         Move::Hold if !is_control_worse && !old.has_shipped => {
             let can_step_back =
-                registry.check_step_back(old).is_ok() && !old.is_suspicion_overruled;
-            let is_suspected = asked.finding.cause == Cause::CanarySuspected;
+                registry.check_step_back(old).is_ok() && !old.is_suspicion_overridden;
+            let is_suspected = request.finding.cause == Cause::CanarySuspected;
             ensure(
                 !(is_suspected && can_step_back),
                 "a suspected canary is held above its first step",
             )?;
 
-            let has_obstacle = is_way_back_blocked(registry, old, &checkpoint);
-            ensure(!is_canary_worse || has_obstacle, "a worse canary is held")
+            let is_blocked = is_rollback_blocked(registry, old, &checkpoint);
+            ensure(!is_canary_worse || is_blocked, "a worse canary is held")
         }
         _ => Ok(()),
     }
 }
 
 /// Whether a documented obstacle keeps the rollout from taking calls away from a worse canary.
-fn is_way_back_blocked(
+fn is_rollback_blocked(
     registry: &Registry,
     rollout: &Rollout,
     checkpoint: &RolloutCheckpoint,

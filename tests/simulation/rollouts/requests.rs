@@ -8,7 +8,7 @@ use trimtab_registry::rollout::{Action, Plan, State};
 use trimtab_registry::rule::{Condition, Rule, Rules};
 use trimtab_server::raft::entry::encode_command;
 
-use super::{Release, release, without_answer};
+use super::{Release, fire_and_forget, release};
 use crate::packet::{Node, Request};
 use crate::world::{Event, GROUPS, SERVICES, World};
 
@@ -25,36 +25,36 @@ impl World {
         if self.are_rollouts_over {
             return;
         }
-        let next = self.now + self.chance.between(100, 700);
+        let next = self.now + self.rng.between(100, 700);
         self.at(next, Event::RequestRollout);
         if let Some(command) = self.choose_request() {
-            let to = Node::Replica(self.chance.between(1, self.replicas()));
+            let to = Node::Replica(self.rng.between(1, self.replicas()));
             let request = Request::Propose(encode_command(&command));
-            self.carry_to(Node::Operator, to, without_answer(request));
+            self.send_now(Node::Operator, to, fire_and_forget(request));
         }
     }
 
     /// After the last failure, the operator only ends pauses.
     fn choose_request(&mut self) -> Option<Command> {
-        let service = SERVICES[self.chance.index(SERVICES.len())];
-        let (service, group) = release(service, GROUPS[self.chance.index(GROUPS.len())]);
+        let service = SERVICES[self.rng.index(SERVICES.len())];
+        let (service, group) = release(service, GROUPS[self.rng.index(GROUPS.len())]);
         let live = self.ledger.registry().rollouts().live(&service);
         let state = live.map(|rollout| rollout.state);
         let newest = self
             .ledger
             .registry()
             .rollouts()
-            .of_service(&service)
+            .for_service(&service)
             .next();
         let canary = newest.and_then(|rollout| Some(rollout.canary(&service)?.group.clone()));
         let is_left_alone =
             self.ledger.rollouts.has_incidents && newest.is_some_and(|rollout| rollout.is_open());
         let change = Change {
             at_ms: self.now,
-            force: self.chance.per_mille(200),
+            force: self.rng.per_mille(200),
             ..Change::default()
         };
-        let steer = |action| {
+        let update = |action| {
             Command::UpdateRollout(UpdateRollout {
                 service: service.clone(),
                 action,
@@ -74,18 +74,18 @@ impl World {
             let change = change.clone();
             Command::Rollback(Rollback { targets, change })
         };
-        Some(match (state, self.chance.between(0, 39)) {
-            (Some(State::Paused), 20..) => steer(Action::Resume),
+        Some(match (state, self.rng.between(0, 39)) {
+            (Some(State::Paused), 20..) => update(Action::Resume),
             _ if self.healed => return None,
             _ if is_left_alone => return None,
-            (_, 0) => steer(Action::Abort),
+            (_, 0) => update(Action::Abort),
             (_, 1) => roll_back(None),
             (_, 2) => roll_back(Some(group)),
             (_, 3) => switch((service, group), change),
             (None, _) | (_, 4) => self.start((service, group), change),
-            (_, 5 | 6) => steer(Action::Pause),
-            (_, 7 | 8) => steer(Action::Promote),
-            (_, 9) => steer(Action::PromoteAll),
+            (_, 5 | 6) => update(Action::Pause),
+            (_, 7 | 8) => update(Action::Promote),
+            (_, 9) => update(Action::PromoteAll),
             (_, 10..14) => set_rule((service, group), change),
             _ => return None,
         })
@@ -93,24 +93,24 @@ impl World {
 
     fn start(&mut self, (service, group): Release, mut change: Change) -> Command {
         let mut releases = vec![(service, group.clone())];
-        if self.chance.per_mille(250) {
+        if self.rng.per_mille(250) {
             releases = SERVICES.map(|name| release(name, group.as_str())).into();
         }
         let canaries = releases.into_iter();
         let canaries = canaries.map(|(service, group)| NewCanary { service, group });
-        let steps = STEPS[self.chance.index(STEPS.len())].to_vec();
-        let pause_at = self.chance.per_mille(200).then(|| steps[0]);
-        change.retry = self.chance.per_mille(700);
+        let steps = STEPS[self.rng.index(STEPS.len())].to_vec();
+        let pause_at = self.rng.per_mille(200).then(|| steps[0]);
+        change.retry = self.rng.per_mille(700);
         Command::StartRollout(StartRollout {
             canaries: canaries.collect(),
             plan: Plan {
                 steps,
-                step_seconds: [1, 1, 1, 2][self.chance.index(4)],
-                bake_seconds: self.chance.between(2, 6) as u32,
+                step_seconds: [1, 1, 1, 2][self.rng.index(4)],
+                bake_seconds: self.rng.between(2, 6) as u32,
                 pause_at: pause_at.into_iter().collect(),
                 ..Plan::default()
             },
-            replace: self.chance.per_mille(700),
+            replace: self.rng.per_mille(700),
             change,
         })
     }

@@ -75,7 +75,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             }
         }
         if command == "start" {
-            registry.until_ready(&ids);
+            registry.wait_until_ready(&ids);
         }
         println!("true");
     }

@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use super::Registry;
 use crate::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
-use crate::process::{Done, Process, user_command};
+use crate::process::{CommandOutput, Process, user_command};
 
 /// The first words of the commands that wait by default.
-const WAITING: [&[&str]; 11] = [
+const WAITING_COMMANDS: [&[&str]; 11] = [
     &["canary"],
     &["shift"],
     &["switch"],
@@ -27,12 +27,14 @@ impl Registry {
     /// Most tests need only the answer of the registry, and many have callers that never confirm a
     /// change. So a command waits only if its test says `--wait` or `--check`.
     fn command_without_wait(&self, arguments: &[&str]) -> Command {
-        let can_wait = WAITING.iter().any(|words| arguments.starts_with(words));
+        let can_wait = WAITING_COMMANDS
+            .iter()
+            .any(|words| arguments.starts_with(words));
         let is_decided = ["--wait", "--no-wait", "--check"]
             .iter()
             .any(|flag| arguments.contains(flag));
 
-        let mut command = user_command(&self.program, arguments);
+        let mut command = user_command(&self.binary, arguments);
         if can_wait && !is_decided {
             command.arg("--no-wait");
         }
@@ -42,7 +44,7 @@ impl Registry {
     /// A command of `trimtab` with these replicas as `--endpoints`, and with [`Registry::tls`].
     fn command(&self, ids: &[u64], arguments: &[&str]) -> Command {
         let mut command = self.command_without_wait(arguments);
-        command.arg("--endpoints").arg(self.endpoints_of(ids));
+        command.arg("--endpoints").arg(self.endpoints_for(ids));
         if let Some(certificate) = &self.tls {
             command.arg("--tls").arg(certificate);
         }
@@ -50,25 +52,25 @@ impl Registry {
     }
 
     /// Runs a command until it ends.
-    pub fn run(&self, arguments: &[&str]) -> Done {
+    pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         self.run_at(&self.ids(), arguments)
     }
 
     /// Runs a command with only these replicas as `--endpoints`, in this order.
-    pub fn run_at(&self, ids: &[u64], arguments: &[&str]) -> Done {
-        Done::of(self.command(ids, arguments).output().expect("it starts"))
+    pub fn run_at(&self, ids: &[u64], arguments: &[&str]) -> CommandOutput {
+        CommandOutput::new(self.command(ids, arguments).output().expect("it starts"))
     }
 
     /// Runs a command with the certificate of a role, such as `service/catalog`.
-    pub fn run_as(&self, role: &str, arguments: &[&str]) -> Done {
+    pub fn run_as(&self, role: &str, arguments: &[&str]) -> CommandOutput {
         let mut command = self.command_without_wait(arguments);
         command.arg("--endpoints").arg(self.endpoints());
-        command.arg("--tls").arg(self.certificates().of(role));
-        Done::of(command.output().expect("it starts"))
+        command.arg("--tls").arg(self.certificates().dir_for(role));
+        CommandOutput::new(command.output().expect("it starts"))
     }
 
     /// Runs a command that must succeed, and returns its stdout.
-    pub fn print(&self, arguments: &[&str]) -> String {
+    pub fn stdout(&self, arguments: &[&str]) -> String {
         let done = self.run(arguments);
         assert_eq!(done.code, Some(0), "{arguments:?}: {}", done.stderr);
         done.stdout
@@ -86,9 +88,9 @@ impl Registry {
         let mut last = String::new();
         let found = wait_at_most(WAIT_TIMEOUT, || {
             let done = self.run(&arguments);
-            let answer = serde_json::from_str(&done.stdout).unwrap_or(Value::Null);
+            let response = serde_json::from_str(&done.stdout).unwrap_or(Value::Null);
             last = done.stdout + &done.stderr;
-            wanted(&answer).then_some(answer)
+            wanted(&response).then_some(response)
         });
         found.unwrap_or_else(|| panic!("{arguments:?}: {last}"))
     }

@@ -50,7 +50,7 @@ where
 pub async fn registry_with(addresses: &[&str]) -> FakeRegistry {
     let mut service = FakeService::new("app").weight("v1", 10_000);
     for address in addresses {
-        service.put(FakeInstance::new(*address, "v1", *address));
+        service.insert_instance(FakeInstance::new(*address, "v1", *address));
     }
 
     let registry = FakeRegistry::start().await.unwrap();

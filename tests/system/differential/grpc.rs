@@ -64,7 +64,7 @@ async fn goaway_does_not_divert_traffic_to_the_standby_release() {
     let registry = registry_with(&[&nginx.address]).await;
     for group in ["v0", "v1"] {
         let changed = registry.change("app", |service| {
-            service.put(FakeInstance::new("standby", "v0", standby.address()));
+            service.insert_instance(FakeInstance::new("standby", "v0", standby.address()));
             service.set_weights(&[(group, 10_000)]);
         });
         changed.unwrap();

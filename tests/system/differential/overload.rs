@@ -70,7 +70,7 @@ fn burst_of_tls_handshakes_succeeds_with_1024_file_descriptors() {
         let cluster = Cluster::start_secure(1).await;
         let client = Client::builder()
             .endpoints(&cluster.endpoints())
-            .tls_dir(cluster.certificates().of("service/app"))
+            .tls_dir(cluster.certificates().dir_for("service/app"))
             .build()
             .unwrap();
 

@@ -17,7 +17,7 @@ use trimtab_testing::FakeRegistry;
 use crate::clients::registry_with;
 use crate::servers::Server;
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Proxy {
     service: HttpService,
@@ -47,7 +47,7 @@ impl Proxy {
     }
 
     async fn time_out(&self, mut request: Request<Body>) {
-        request.extensions_mut().insert(Deadline::after(PATIENCE));
+        request.extensions_mut().insert(Deadline::after(TIMEOUT));
         assert!(!self.forward(request).await);
     }
 
@@ -109,11 +109,11 @@ async fn stalled_and_failed_uploads_are_not_blamed_on_the_instance() {
     let stalled = || post("/", upload(Duration::MAX, Ok("")));
 
     proxy.time_out(stalled()).await;
-    timeout(PATIENCE, proxy.forward(stalled()))
+    timeout(TIMEOUT, proxy.forward(stalled()))
         .await
         .unwrap_err();
 
-    let failed = upload(PATIENCE, Err(io::ErrorKind::ConnectionReset.into()));
+    let failed = upload(TIMEOUT, Err(io::ErrorKind::ConnectionReset.into()));
     assert!(!proxy.forward(post("/", failed)).await);
 
     assert_eq!(proxy.errors().await, 0);

@@ -23,7 +23,7 @@ async fn post_follows_a_trailing_slash_redirect() {
 #[tokio::test]
 async fn post_follows_a_trailing_slash_redirect_over_tls() {
     let cluster = Cluster::start_secure(1).await;
-    let certificate = cluster.certificates().of("service/app");
+    let certificate = cluster.certificates().dir_for("service/app");
     let server = Server::fastapi(Some(&certificate)).await;
 
     let client = Client::builder().endpoints(&cluster.endpoints());

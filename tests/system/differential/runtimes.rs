@@ -41,7 +41,7 @@ fn route_changes_arrive_while_the_runtime_of_the_first_request_is_idle() {
     assert_eq!(main.block_on(get()), old.address);
 
     let switched = registry.change("app", |service| {
-        service.put(FakeInstance::new("new", "v2", &new.address));
+        service.insert_instance(FakeInstance::new("new", "v2", &new.address));
         service.set_weights(&[("v2", 10_000)]);
     });
     switched.unwrap();

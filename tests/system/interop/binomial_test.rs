@@ -3,7 +3,7 @@
 
 /// A deviation counts if its probability is below this. A run compares about fifty shares, so a
 /// correct build fails less than once in 100,000 runs.
-pub(crate) const CHANCE_MIN: f64 = 1e-7;
+pub(crate) const ALPHA: f64 = 1e-7;
 
 /// Whether `hits` of `requests` can come from a client that sends each call there with probability
 /// `share`. Uses Chernoff's bound.
@@ -14,5 +14,5 @@ pub(crate) fn is_plausible(hits: u64, requests: u64, share: f64) -> bool {
         seen => seen * (seen / expected).ln(),
     };
     let divergence = part(seen, share) + part(1.0 - seen, 1.0 - share);
-    requests as f64 * divergence <= -(CHANCE_MIN / 2.0).ln()
+    requests as f64 * divergence <= -(ALPHA / 2.0).ln()
 }

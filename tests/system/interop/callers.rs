@@ -3,7 +3,7 @@
 
 mod dns;
 pub(crate) mod edge;
-mod ours;
+mod native;
 pub(crate) mod plain;
 pub(crate) mod probe;
 pub(crate) mod program;
@@ -56,7 +56,7 @@ pub(crate) struct Caller {
 }
 
 /// What each caller needs to start. `directory` gets its configuration and its log.
-pub(crate) struct Ground<'a> {
+pub(crate) struct TestEnv<'a> {
     pub(crate) installs: &'a Installs,
     pub(crate) registry: &'a Registry,
     pub(crate) directory: &'a Path,
@@ -100,28 +100,33 @@ impl fmt::Display for Kind {
 }
 
 impl Caller {
-    pub(crate) fn start(kind: Kind, ground: &Ground<'_>) -> Self {
+    pub(crate) fn start(kind: Kind, test_env: &TestEnv<'_>) -> Self {
         let requests = Requests::default();
         let running: Vec<Box<dyn Send + Sync>> = match kind {
-            Kind::Crate => vec![Box::new(ours::start(
-                &ground.registry.endpoints(),
+            Kind::Crate => vec![Box::new(native::start(
+                &test_env.registry.endpoints(),
                 &requests,
             ))],
-            Kind::Grpcio => vec![Box::new(program::grpcio(ground, &requests))],
+            Kind::Grpcio => vec![Box::new(program::grpcio(test_env, &requests))],
             Kind::GrpcioWithKeepalive => {
-                vec![Box::new(program::grpcio_with_keepalive(ground, &requests))]
+                vec![Box::new(program::grpcio_with_keepalive(
+                    test_env, &requests,
+                ))]
             }
-            Kind::GrpcJs => vec![Box::new(program::grpc_js(ground, GRPC_JS_XDS, &requests))],
-            Kind::GrpcGo | Kind::GrpcJava => vec![Box::new(steady::start(kind, ground, &requests))],
+            Kind::GrpcJs => vec![Box::new(program::grpc_js(test_env, GRPC_JS_XDS, &requests))],
+            Kind::GrpcGo | Kind::GrpcJava => {
+                vec![Box::new(steady::start(kind, test_env, &requests))]
+            }
             Kind::Envoy => {
-                let edge = Edge::start(ground, "edge");
+                let edge = Edge::start(test_env, "edge");
                 // Each protocol gets half of the calls.
-                let http = program::python(ground, "edge-http", &edge.http(), RATE / 2, &requests);
+                let http =
+                    program::python(test_env, "edge-http", &edge.http(), RATE / 2, &requests);
                 let grpc =
-                    program::python(ground, "edge-grpc", edge.address(), RATE / 2, &requests);
+                    program::python(test_env, "edge-grpc", edge.address(), RATE / 2, &requests);
                 vec![Box::new(http), Box::new(grpc), Box::new(edge)]
             }
-            Kind::Dns => vec![Box::new(dns::start(ground, &requests))],
+            Kind::Dns => vec![Box::new(dns::start(test_env, &requests))],
         };
         Caller {
             kind,

@@ -12,7 +12,7 @@ use trimtab_tests::process::{Process, command};
 use trimtab_tests::registry::Registry;
 
 use crate::TRIMTAB;
-use crate::console::Console;
+use crate::admin::Admin;
 
 /// The name of the service.
 pub(crate) const SERVICE: &str = "catalog";
@@ -37,7 +37,7 @@ impl Instances {
 
     /// Starts an instance, and waits until it is READY. `arguments` are further flags of
     /// `trimtab demo server`.
-    pub(crate) fn start(&mut self, console: &Console, group: &str, id: &str, arguments: &[&str]) {
+    pub(crate) fn start(&mut self, admin: &Admin, group: &str, id: &str, arguments: &[&str]) {
         let listen = unused_address().to_string();
         let mut instance = command(TRIMTAB);
         instance.args(["demo", "server", SERVICE, group, id, "--listen", &listen]);
@@ -46,7 +46,7 @@ impl Instances {
         let process = Process::start(id, instance, &self.directory, |_| {});
         self.running.insert(id.to_owned(), process);
         wait_until(&format!("{id} to be ready"), || {
-            let mut instances = console.status()?.instances.into_iter();
+            let mut instances = admin.status()?.instances.into_iter();
             let is_ready = |detail: InstanceDetail| {
                 detail.instance().id == id && detail.instance().status() == InstanceStatus::Ready
             };
@@ -82,7 +82,7 @@ impl Instances {
     }
 
     /// Waits until an instance has drained and ended, after the teardown of its group.
-    pub(crate) fn left(&mut self, id: &str) {
+    pub(crate) fn wait_for_exit(&mut self, id: &str) {
         let mut process = self.running.remove(id).expect("a running instance");
         let ended = wait_until(&format!("{id} to leave"), || process.status());
         assert!(ended.success(), "{id} ended with {ended}");

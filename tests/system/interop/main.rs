@@ -16,9 +16,10 @@
     reason = "a test fails by panicking, and tells how it went"
 )]
 
+mod admin;
 mod binomial_test;
 mod callers;
-mod console;
+mod fixture;
 mod installs;
 mod instances;
 mod page;
@@ -26,7 +27,6 @@ mod requests;
 mod runner;
 mod scenarios;
 mod scripted;
-mod stage;
 mod table;
 
 use std::process::ExitCode;

@@ -11,10 +11,10 @@ const PAGE: &str = concat!(
     "/../docs/reference/client-support.md"
 );
 
-/// Returns a message for each row that failed, or that differs from the page. `is_whole`: all
+/// Returns a message for each row that failed, or that differs from the page. `is_complete`: all
 /// scenarios have passed, so the page must have exactly these rows.
-pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
-    let failed = rows.iter().filter(|row| !row.holds());
+pub(crate) fn check(rows: &[Row], is_complete: bool) -> Vec<String> {
+    let failed = rows.iter().filter(|row| !row.has_passed());
     let mut problems: Vec<String> = failed.map(|row| format!("failed: {row}")).collect();
     if !problems.is_empty() {
         return problems;
@@ -30,8 +30,8 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
     if std::env::var_os("TRIMTAB_BLESS").is_some() {
         // Rows keep their place on the page, because scenarios end in any order.
         let kept = printed.iter().filter_map(|old| {
-            let unless_whole = (!is_whole).then_some(old);
-            find(rows, old).or(unless_whole)
+            let unless_complete = (!is_complete).then_some(old);
+            find(rows, old).or(unless_complete)
         });
         let added = rows.iter().filter(|row| find(&printed, row).is_none());
         let table: String = kept.chain(added).map(|row| format!("{row}\n")).collect();
@@ -48,12 +48,10 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
     }
     let stale = printed
         .iter()
-        .filter(|old| is_whole && find(rows, old).is_none());
-    problems.extend(
-        stale.map(|old| {
-            format!("only in docs/reference/client-support.md (set TRIMTAB_BLESS=1): {old}")
-        }),
-    );
+        .filter(|old| is_complete && find(rows, old).is_none());
+    problems.extend(stale.map(|old| {
+        format!("only in docs/reference/client-support.md (set TRIMTAB_BLESS=1): {old}")
+    }));
     problems
 }
 

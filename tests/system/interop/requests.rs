@@ -28,7 +28,7 @@ pub(crate) fn now() -> f64 {
 }
 
 impl Requests {
-    pub(crate) fn note(&self, call: Call) {
+    pub(crate) fn record(&self, call: Call) {
         self.all().push(call);
     }
 

@@ -23,7 +23,7 @@ use crate::callers::Edge;
 
 /// The response that a request asks for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ResponseSpec {
     pub(crate) status: u16,
     /// The time until the headers.
     pub(crate) latency: Duration,
@@ -75,10 +75,15 @@ impl Caller {
     }
 
     /// A request that v1 and v2 answer alike.
-    pub(crate) fn request(&self, service: &str, path: &str, answer: Answer) -> request::Builder {
+    pub(crate) fn request(
+        &self,
+        service: &str,
+        path: &str,
+        response: ResponseSpec,
+    ) -> request::Builder {
         self.get(service, path)
-            .header("v2", script(answer))
-            .header("v1", script(answer))
+            .header("v2", script(response))
+            .header("v1", script(response))
     }
 
     /// Returns when the headers of the response have arrived.
@@ -128,13 +133,13 @@ pub(crate) async fn instance(client: &Client, service: &str, group: &'static str
     }
 }
 
-fn script(answer: Answer) -> String {
-    let fault = answer.fault.map_or(u8::MAX, |fault| fault as u8);
+fn script(response: ResponseSpec) -> String {
+    let fault = response.fault.map_or(u8::MAX, |fault| fault as u8);
     format!(
         "{} {} {} {fault}",
-        answer.status,
-        answer.latency.as_micros(),
-        answer.bytes
+        response.status,
+        response.latency.as_micros(),
+        response.bytes
     )
 }
 

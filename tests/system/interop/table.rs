@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::callers::Kind;
 
-const CANNOT: &str = "cannot: ";
+const UNSUPPORTED: &str = "cannot: ";
 const NOT_TESTED: &str = "not tested";
 
 static ROWS: Mutex<Vec<Row>> = Mutex::new(Vec::new());
@@ -18,7 +18,7 @@ static ROWS: Mutex<Vec<Row>> = Mutex::new(Vec::new());
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {
     text: String,
-    held: bool,
+    passed: bool,
 }
 
 /// The results of one check, in the order of [`Kind::ALL`].
@@ -33,13 +33,13 @@ pub(crate) trait Column: Sync {
     fn kind(&self) -> Kind;
 }
 
-/// Adds a row. Runs `judge` for all callers at the same time. Other columns are "not tested".
-pub(crate) fn row<C: Column>(what: &str, callers: &[C], judge: impl Fn(&C) -> Cell + Sync) {
+/// Adds a row. Runs `evaluate` for all callers at the same time. Other columns are "not tested".
+pub(crate) fn row<C: Column>(what: &str, callers: &[C], evaluate: impl Fn(&C) -> Cell + Sync) {
     let judged: HashMap<Kind, Cell> = thread::scope(|scope| {
-        let judge = &judge;
+        let evaluate = &evaluate;
         let started = callers
             .iter()
-            .map(|caller| scope.spawn(move || (caller.kind(), judge(caller))));
+            .map(|caller| scope.spawn(move || (caller.kind(), evaluate(caller))));
         let threads: Vec<_> = started.collect();
         let ended = threads.into_iter().map(|thread| thread.join());
         ended.map(|cell| cell.expect(what)).collect()
@@ -60,24 +60,24 @@ pub(crate) fn rows() -> Vec<Row> {
 }
 
 impl Cell {
-    /// A measured result. `held`: whether the check passed.
-    pub(crate) fn judged(text: String, held: bool) -> Self {
-        Cell { text, held }
+    /// A measured result. `passed`: whether the check passed.
+    pub(crate) fn new(text: String, passed: bool) -> Self {
+        Cell { text, passed }
     }
 
     /// The client lacks the feature.
-    pub(crate) fn cannot(reason: &str) -> Self {
-        Cell::judged(format!("{CANNOT}{reason}"), true)
+    pub(crate) fn unsupported(reason: &str) -> Self {
+        Cell::new(format!("{UNSUPPORTED}{reason}"), true)
     }
 
     /// For a check that has no row.
     #[track_caller]
-    pub(crate) fn assert_held(&self, what: &str) {
-        assert!(self.held, "{what}: {}", self.text);
+    pub(crate) fn assert_passed(&self, what: &str) {
+        assert!(self.passed, "{what}: {}", self.text);
     }
 
     pub(crate) fn not_tested() -> Self {
-        Cell::judged(NOT_TESTED.to_owned(), true)
+        Cell::new(NOT_TESTED.to_owned(), true)
     }
 }
 
@@ -86,19 +86,19 @@ impl Row {
     pub(crate) fn parse(line: &str) -> Option<Row> {
         let mut texts = line.strip_prefix("| ")?.strip_suffix(" |")?.split(" | ");
         let what = texts.next()?.to_owned();
-        let cells = texts.map(|text| Cell::judged(text.to_owned(), true));
+        let cells = texts.map(|text| Cell::new(text.to_owned(), true));
         let cells = cells.collect();
         Some(Row { what, cells })
     }
 
     /// Whether the check passed for all callers.
-    pub(crate) fn holds(&self) -> bool {
-        self.cells.iter().all(|cell| cell.held)
+    pub(crate) fn has_passed(&self) -> bool {
+        self.cells.iter().all(|cell| cell.passed)
     }
 
     /// The cells that are the same in each run: those without a measured result.
     pub(crate) fn marks(&self) -> Vec<Option<&str>> {
-        let is_mark = |text: &&str| text.starts_with(CANNOT) || *text == NOT_TESTED;
+        let is_mark = |text: &&str| text.starts_with(UNSUPPORTED) || *text == NOT_TESTED;
         let texts = self.cells.iter().map(|cell| cell.text.as_str());
         texts.map(|text| Some(text).filter(is_mark)).collect()
     }
@@ -107,8 +107,8 @@ impl Row {
 impl fmt::Display for Row {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "| {} |", self.what)?;
-        for Cell { text, held } in &self.cells {
-            if *held {
+        for Cell { text, passed } in &self.cells {
+            if *passed {
                 write!(formatter, " {text} |")?;
             } else {
                 write!(formatter, " **WRONG: {text}** |")?;

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use trimtab_tests::history::{Answered, Ask, Operation, Routes, Told};
+use trimtab_tests::history::{ObservedRoute, Operation, RouteRequest, RouteResponse, Routes};
 
-use crate::oracles::{History, broken_promises};
-use crate::parts::{SERVICE, route_text};
-use crate::record::{Answer, Call, Event, Question, Shown};
+use crate::actors::{SERVICE, route_text};
+use crate::oracles::{History, violated_guarantees};
+use crate::record::{Call, CallResponse, Event, ObservedView, ReplicaRead};
 
 /// The name of a guarantee, and a change of the history that violates it.
 type Case = (&'static str, fn(&mut History));
@@ -27,10 +27,10 @@ const CASES: [Case; 13] = [
         caller(history).push(call(500, 10, Err("nobody".to_owned())));
     }),
     ("traffic goes on", |history| {
-        caller(history).push(call(MUCH_LATER, 10, answer("v2", 10)))
+        caller(history).push(call(MUCH_LATER, 10, response("v2", 10)))
     }),
     ("calls follow the newest view", |history| {
-        caller(history).push(call(260, 10, answer("v1", 3)))
+        caller(history).push(call(260, 10, response("v1", 3)))
     }),
     ("no caller goes back", |history| {
         caller(history).push(Event::Follows {
@@ -39,20 +39,20 @@ const CASES: [Case; 13] = [
         })
     }),
     ("no call by an older view after its ack", |history| {
-        caller(history).push(call(500, 3, answer("v1", 3)));
+        caller(history).push(call(500, 3, response("v1", 3)));
     }),
     ("a group at 0 gets nothing", |history| {
-        caller(history).push(call(500, 10, answer("v1", 10)))
+        caller(history).push(call(500, 10, response("v1", 10)))
     }),
     ("no replica goes back", |history| {
-        history.reader.push(shown(600, 10, "v2", &["a"]))
+        history.reader.push(observed_view(600, 10, "v2", &["a"]))
     }),
     ("no living instance is removed", |history| {
-        history.reader.push(shown(600, 12, "v2", &[]))
+        history.reader.push(observed_view(600, 12, "v2", &[]))
     }),
     ("the dead go", |history| history.reader.truncate(3)),
     ("reads go on", |history| {
-        history.reader.push(question(MUCH_LATER, 10))
+        history.reader.push(replica_read(MUCH_LATER, 10))
     }),
     ("watches go on", |history| history.reader.truncate(2)),
 ];
@@ -60,14 +60,14 @@ const CASES: [Case; 13] = [
 /// # Panics
 /// When a check misses a violation, or rejects the correct history.
 pub(crate) fn show() {
-    assert_eq!(broken_promises(&well()), [""; 0]);
-    for (promise, break_it) in CASES {
-        let mut history = well();
+    assert_eq!(violated_guarantees(&valid_history()), [""; 0]);
+    for (guarantee, break_it) in CASES {
+        let mut history = valid_history();
         break_it(&mut history);
-        let found = broken_promises(&history);
+        let found = violated_guarantees(&history);
         assert!(
-            found.contains(&promise),
-            "the checks must report {promise:?}, but reported {found:?}"
+            found.contains(&guarantee),
+            "the checks must report {guarantee:?}, but reported {found:?}"
         );
     }
     println!("the checks found all {} planted violations", CASES.len());
@@ -75,49 +75,50 @@ pub(crate) fn show() {
 
 /// A correct history: a script shifts all traffic from v1 to v2, a caller uses the new route, and
 /// instance b is killed.
-fn well() -> History {
+fn valid_history() -> History {
     let mut history = History {
-        begun: 1,
-        start: told(3, "v1"),
+        started_at: 1,
+        start: observed(3, "v1"),
         end: operation(read(1_000, 10, "v2")),
         steady: vec![1],
-        answering: Vec::new(),
+        responsive: Vec::new(),
         callers: BTreeMap::new(),
         scripts: BTreeMap::new(),
         reader: vec![
-            question(20, 3),
-            shown(20, 3, "v1", &["a", "b"]),
-            shown(210, 10, "v2", &["a", "b"]),
-            shown(500, 11, "v2", &["a"]),
-            question(500, 11),
+            replica_read(20, 3),
+            observed_view(20, 3, "v1", &["a", "b"]),
+            observed_view(210, 10, "v2", &["a", "b"]),
+            observed_view(500, 11, "v2", &["a"]),
+            replica_read(500, 11),
         ],
         routes: json!([
             { "revision": 10, "after": after("v2") },
             { "revision": 3, "after": after("v1") },
         ]),
-        living: vec!["a".to_owned()],
+        live_instances: vec!["a".to_owned()],
         killed: BTreeMap::from([("b".to_owned(), 220)]),
-        gone_within: 1_000,
+        removal_timeout: 1_000,
     };
     *caller(&mut history) = vec![
         Event::Follows { at: 5, revision: 3 },
-        call(50, 3, answer("v1", 3)),
+        call(50, 3, response("v1", 3)),
         Event::Follows {
             at: 250,
             revision: 10,
         },
-        call(400, 10, answer("v2", 10)),
+        call(400, 10, response("v2", 10)),
     ];
     let weights = BTreeMap::from([("v2".to_owned(), 10_000)]);
-    let changed = Answered::Changed(10, Routes::from([(SERVICE.to_owned(), told(10, "v2"))]));
+    let changed =
+        RouteResponse::Changed(10, Routes::from([(SERVICE.to_owned(), observed(10, "v2"))]));
     *script(&mut history) = vec![
         read(10, 3, "v1"),
-        Event::Asked(Operation {
+        Event::Requested(Operation {
             called: 100,
             started: 100,
             returned: Some(200),
-            ask: Ask::Shift(vec![(SERVICE.to_owned(), Some(3), route_text(&weights))]),
-            answer: Some(changed),
+            request: RouteRequest::Shift(vec![(SERVICE.to_owned(), Some(3), route_text(&weights))]),
+            response: Some(changed),
         }),
         Event::Confirmed {
             at: 300,
@@ -139,51 +140,51 @@ fn after(group: &str) -> serde_json::Value {
     json!({ "weights": { group: 10_000 } })
 }
 
-fn told(revision: u64, group: &str) -> Told {
+fn observed(revision: u64, group: &str) -> ObservedRoute {
     let route = route_text(&BTreeMap::from([(group.to_owned(), 10_000)]));
-    Told { revision, route }
+    ObservedRoute { revision, route }
 }
 
 fn read(called: u64, revision: u64, group: &str) -> Event {
-    Event::Asked(Operation {
+    Event::Requested(Operation {
         called,
         started: called,
         returned: Some(called + 1),
-        ask: Ask::Read(vec![SERVICE.to_owned()]),
-        answer: Some(Answered::Read(Routes::from([(
+        request: RouteRequest::Read(vec![SERVICE.to_owned()]),
+        response: Some(RouteResponse::Read(Routes::from([(
             SERVICE.to_owned(),
-            told(revision, group),
+            observed(revision, group),
         )]))),
     })
 }
 
 fn operation(event: Event) -> Operation {
     match event {
-        Event::Asked(operation) => operation,
+        Event::Requested(operation) => operation,
         other => panic!("{other:?} is not an operation"),
     }
 }
 
-fn call(begun: u64, followed: u64, answer: Result<Answer, String>) -> Event {
+fn call(started_at: u64, followed: u64, response: Result<CallResponse, String>) -> Event {
     Event::Call(Call {
-        begun,
-        ended: begun + 1,
+        started_at,
+        ended: started_at + 1,
         followed,
-        answer,
+        response,
     })
 }
 
-fn answer(group: &str, revision: u64) -> Result<Answer, String> {
-    Ok(Answer {
+fn response(group: &str, revision: u64) -> Result<CallResponse, String> {
+    Ok(CallResponse {
         group: group.to_owned(),
         instance: "a".to_owned(),
         revision,
     })
 }
 
-fn shown(at: u64, revision: u64, group: &str, instances: &[&str]) -> Event {
+fn observed_view(at: u64, revision: u64, group: &str, instances: &[&str]) -> Event {
     let instances = instances.iter();
-    Event::Shown(Shown {
+    Event::ObservedView(ObservedView {
         at,
         replica: 1,
         revision,
@@ -194,11 +195,11 @@ fn shown(at: u64, revision: u64, group: &str, instances: &[&str]) -> Event {
     })
 }
 
-fn question(begun: u64, revision: u64) -> Event {
-    Event::Question(Question {
-        begun,
-        ended: begun + 1,
+fn replica_read(started_at: u64, revision: u64) -> Event {
+    Event::ReplicaRead(ReplicaRead {
+        started_at,
+        ended: started_at + 1,
         replica: 1,
-        answer: Ok(revision),
+        response: Ok(revision),
     })
 }

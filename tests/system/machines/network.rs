@@ -16,7 +16,7 @@ const PREFIX: &str = "trimtab-";
 /// A MAC address that no host has.
 const NO_HOST: &str = "02:00:00:00:00:fe";
 
-static MADE: AtomicU32 = AtomicU32::new(0);
+static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
 /// The hosts and the switch. Dropping this value deletes their namespaces.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct Network {
 
 /// The tool that drops packets at random.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Weather {
+pub(crate) enum LossTool {
     /// `tc netem`: drops and delays packets.
     Netem,
     /// `iptables`: only drops packets. For kernels without netem.
@@ -43,7 +43,7 @@ impl Network {
     /// # Errors
     /// When a command fails. The error contains the command and its stderr.
     pub(crate) fn new(hosts: &[&str]) -> io::Result<Self> {
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let mut network = Network {
             prefix: format!("{PREFIX}{}-{number}", std::process::id()),
             hosts: Vec::new(),
@@ -114,21 +114,21 @@ impl Network {
     /// Disconnects a host from the switch: it receives no packets, and its packets reach no other
     /// host.
     pub(crate) fn unplug(&self, host: &str) {
-        self.cable(host, "down");
+        self.set_link(host, "down");
     }
 
     pub(crate) fn plug(&self, host: &str) {
-        self.cable(host, "up");
+        self.set_link(host, "up");
     }
 
-    fn cable(&self, host: &str, to: &str) {
+    fn set_link(&self, host: &str, to: &str) {
         let switch = self.namespace("switch");
         ip(&["-n", &switch, "link", "set", "dev", host, to]).expect("the switch port is set");
     }
 
     /// Drops all packets from `from` to `to`: they go to a MAC address that no host has. The sender
     /// gets no error.
-    pub(crate) fn silence(&self, from: &str, to: &str) {
+    pub(crate) fn block(&self, from: &str, to: &str) {
         let (own, to) = (self.namespace(from), self.address(to).to_string());
         let lost = [
             "neigh",
@@ -144,41 +144,41 @@ impl Network {
         ip(&[&["-n", own.as_str()], lost.as_slice()].concat()).expect("the neighbour entry is set");
     }
 
-    /// Undoes [`Network::silence`].
-    pub(crate) fn unsilence(&self, from: &str, to: &str) {
+    /// Undoes [`Network::block`].
+    pub(crate) fn unblock(&self, from: &str, to: &str) {
         let (own, to) = (self.namespace(from), self.address(to).to_string());
         ip(&["-n", &own, "neigh", "del", &to, "dev", "eth0"]).expect("the entry is deleted");
     }
 
     /// Drops all packets between two hosts, in both directions.
-    pub(crate) fn cut(&self, one: &str, other: &str) {
-        self.silence(one, other);
-        self.silence(other, one);
+    pub(crate) fn partition(&self, one: &str, other: &str) {
+        self.block(one, other);
+        self.block(other, one);
     }
 
-    pub(crate) fn mend(&self, one: &str, other: &str) {
-        self.unsilence(one, other);
-        self.unsilence(other, one);
+    pub(crate) fn heal(&self, one: &str, other: &str) {
+        self.unblock(one, other);
+        self.unblock(other, one);
     }
 
     /// Drops `percent` percent of the packets of a host. Netem drops sent packets, and delays the
     /// others by `delay_ms` milliseconds. `iptables` drops received packets.
-    pub(crate) fn spoil(&self, host: &str, weather: Weather, percent: u32, delay_ms: u32) {
+    pub(crate) fn degrade(&self, host: &str, loss_tool: LossTool, percent: u32, delay_ms: u32) {
         let own = self.namespace(host);
-        let spoilt = match weather {
-            Weather::Netem => netem(&own, percent, delay_ms),
-            Weather::Statistic => statistic(&own, "-A", percent),
+        let result = match loss_tool {
+            LossTool::Netem => netem(&own, percent, delay_ms),
+            LossTool::Statistic => statistic(&own, "-A", percent),
         };
-        spoilt.expect("the packet loss is set");
+        result.expect("the packet loss is set");
     }
 
-    pub(crate) fn clear(&self, host: &str, weather: Weather, percent: u32) {
+    pub(crate) fn clear(&self, host: &str, loss_tool: LossTool, percent: u32) {
         let own = self.namespace(host);
-        let cleared = match weather {
-            Weather::Netem => {
+        let cleared = match loss_tool {
+            LossTool::Netem => {
                 run(Command::new("tc").args(["-n", &own, "qdisc", "del", "dev", "eth0", "root"]))
             }
-            Weather::Statistic => statistic(&own, "-D", percent),
+            LossTool::Statistic => statistic(&own, "-D", percent),
         };
         cleared.expect("the packet loss is removed");
     }
@@ -208,15 +208,15 @@ pub(crate) fn forbidden() -> Option<String> {
 }
 
 /// The tool that can drop packets on this machine, preferably netem. `None` if no tool can.
-pub(crate) fn weather() -> Option<Weather> {
+pub(crate) fn loss_tool() -> Option<LossTool> {
     let network = Network::new(&["a"]).ok()?;
     let own = network.namespace("a");
     if netem(&own, 1, 1).is_ok() {
-        return Some(Weather::Netem);
+        return Some(LossTool::Netem);
     }
     statistic(&own, "-A", 1)
         .is_ok()
-        .then_some(Weather::Statistic)
+        .then_some(LossTool::Statistic)
 }
 
 /// Deletes the namespaces of test processes that have ended.
@@ -225,10 +225,10 @@ fn sweep() {
         ip(&["netns", "list"]).map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     for line in listed.unwrap_or_default().lines() {
         let name = line.split_whitespace().next().unwrap_or_default();
-        let made_by = name
+        let owner = name
             .strip_prefix(PREFIX)
             .and_then(|rest| rest.split('-').next());
-        let is_left = made_by.is_some_and(|pid| !std::path::Path::new("/proc").join(pid).exists());
+        let is_left = owner.is_some_and(|pid| !std::path::Path::new("/proc").join(pid).exists());
         if is_left {
             let _ = ip(&["netns", "del", name]);
         }
@@ -276,6 +276,6 @@ fn run(command: &mut Command) -> io::Result<Output> {
     if output.status.success() {
         return Ok(output);
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("{command:?}: {}", said.trim())))
+    let message = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("{command:?}: {}", message.trim())))
 }

@@ -9,38 +9,38 @@ use std::fmt;
 
 use serde_json::Value;
 use trimtab_tests::checker::{Verdict, check as check_order};
-use trimtab_tests::history::{Answered, Model, Operation, Routes, Told};
+use trimtab_tests::history::{Model, ObservedRoute, Operation, RouteResponse, Routes};
 
-use crate::parts::{SERVICE, route_text};
+use crate::actors::{SERVICE, route_text};
 use crate::record::Event;
 
 /// The maximum number of violations that the failure message shows for each guarantee.
-const TOLD_MAX: usize = 5;
+const REPORTED_MAX: usize = 5;
 
 /// The records of a scenario. All times are values of [`clock::now`](crate::clock::now), in
 /// microseconds.
 #[derive(Debug)]
 pub(crate) struct History {
     /// A time at which all instances are registered, and no script has started.
-    pub(crate) begun: u64,
-    /// The route at `begun`.
-    pub(crate) start: Told,
+    pub(crate) started_at: u64,
+    /// The route at `started_at`.
+    pub(crate) start: ObservedRoute,
     /// The last read of the route. All replicas returned the same route.
     pub(crate) end: Operation,
     /// Replicas that must answer reads and show changes without a long delay.
     pub(crate) steady: Vec<u64>,
     /// Replicas that must answer reads without a long delay, but can show changes late.
-    pub(crate) answering: Vec<u64>,
+    pub(crate) responsive: Vec<u64>,
     pub(crate) callers: BTreeMap<String, Vec<Event>>,
     pub(crate) scripts: BTreeMap<String, Vec<Event>>,
     pub(crate) reader: Vec<Event>,
     /// The output of `trimtab history` at the end.
     pub(crate) routes: Value,
-    pub(crate) living: Vec<String>,
+    pub(crate) live_instances: Vec<String>,
     /// The time of each kill, by instance id.
     pub(crate) killed: BTreeMap<String, u64>,
     /// The maximum time from the kill of an instance to its removal, in microseconds.
-    pub(crate) gone_within: u64,
+    pub(crate) removal_timeout: u64,
 }
 
 /// The number of checked events of each kind.
@@ -58,36 +58,36 @@ pub(crate) struct Counts {
 
 /// Descriptions of the violations, by the name of the guarantee.
 #[derive(Debug, Default)]
-struct Broken(BTreeMap<&'static str, Vec<String>>);
+struct Violations(BTreeMap<&'static str, Vec<String>>);
 
 /// Checks all guarantees.
 ///
 /// # Panics
 /// When the history violates a guarantee.
 pub(crate) fn check(history: &History) -> Counts {
-    let (broken, counts) = look(history);
-    assert!(broken.0.is_empty(), "{broken}");
+    let (violations, counts) = evaluate(history);
+    assert!(violations.0.is_empty(), "{violations}");
     counts
 }
 
 /// The names of the guarantees that the history violates.
-pub(crate) fn broken_promises(history: &History) -> Vec<&'static str> {
-    look(history).0.0.into_keys().collect()
+pub(crate) fn violated_guarantees(history: &History) -> Vec<&'static str> {
+    evaluate(history).0.0.into_keys().collect()
 }
 
-fn look(history: &History) -> (Broken, Counts) {
-    let mut broken = Broken::default();
+fn evaluate(history: &History) -> (Violations, Counts) {
+    let mut violations = Violations::default();
     let mut counts = Counts::default();
-    order(history, &mut broken, &mut counts);
-    routes::check(history, &mut broken);
-    requests::check(history, &mut broken, &mut counts);
-    views::check(history, &mut broken, &mut counts);
-    (broken, counts)
+    order(history, &mut violations, &mut counts);
+    routes::check(history, &mut violations);
+    requests::check(history, &mut violations, &mut counts);
+    views::check(history, &mut violations, &mut counts);
+    (violations, counts)
 }
 
 /// The route in a view, which is the output of `trimtab --output json resolve`.
-pub(crate) fn route(view: &Value) -> Option<Told> {
-    Some(Told {
+pub(crate) fn route(view: &Value) -> Option<ObservedRoute> {
+    Some(ObservedRoute {
         revision: view["route_revision"].as_u64()?,
         route: weights(&view["route"])?,
     })
@@ -99,20 +99,20 @@ fn weights(route: &Value) -> Option<String> {
 }
 
 /// Checks that the operations of the scripts are linearizable.
-fn order(history: &History, broken: &mut Broken, counts: &mut Counts) {
+fn order(history: &History, violations: &mut Violations, counts: &mut Counts) {
     let mut operations = Vec::new();
     for event in history.scripts.values().flatten() {
         match event {
-            Event::Asked(operation) => operations.push(operation.clone()),
+            Event::Requested(operation) => operations.push(operation.clone()),
             Event::NotDone { .. } => counts.not_done += 1,
             Event::Confirmed { .. } => counts.confirmations += 1,
             _ => {}
         }
     }
     for operation in &operations {
-        match operation.answer {
-            Some(Answered::Changed(..)) => counts.changes += 1,
-            Some(Answered::Read(_)) => counts.route_reads += 1,
+        match operation.response {
+            Some(RouteResponse::Changed(..)) => counts.changes += 1,
+            Some(RouteResponse::Read(_)) => counts.route_reads += 1,
             None => counts.unanswered += 1,
             _ => {}
         }
@@ -124,7 +124,7 @@ fn order(history: &History, broken: &mut Broken, counts: &mut Counts) {
         Verdict::Linearizable => {}
         verdict => {
             let all: Vec<String> = operations.iter().map(|one| format!("{one:?}")).collect();
-            broken.tell(
+            violations.add(
                 "the order of route changes",
                 format!("{verdict:?}:\n{}", all.join("\n")),
             );
@@ -134,17 +134,17 @@ fn order(history: &History, broken: &mut Broken, counts: &mut Counts) {
 
 // === impl Broken ===
 
-impl Broken {
-    fn tell(&mut self, promise: &'static str, what: String) {
-        self.0.entry(promise).or_default().push(what);
+impl Violations {
+    fn add(&mut self, guarantee: &'static str, what: String) {
+        self.0.entry(guarantee).or_default().push(what);
     }
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (promise, cases) in &self.0 {
-            writeln!(f, "broken {} times: {promise}", cases.len())?;
-            for case in cases.iter().take(TOLD_MAX) {
+        for (guarantee, cases) in &self.0 {
+            writeln!(f, "broken {} times: {guarantee}", cases.len())?;
+            for case in cases.iter().take(REPORTED_MAX) {
                 writeln!(f, "  {case}")?;
             }
         }

@@ -18,7 +18,7 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn start(name: &str, mut command: Command, directory: &Path) -> Self {
-        process::clear_settings(&mut command);
+        process::clear_trimtab_env(&mut command);
         let record = Record::default();
         let events = record.clone();
         Process {

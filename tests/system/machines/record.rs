@@ -19,7 +19,7 @@ pub(crate) enum Event {
     /// A caller started to use this revision.
     Follows { at: u64, revision: u64 },
     /// A deploy script sent a request. The operation has no answer if the result is unknown.
-    Asked(Operation),
+    Requested(Operation),
     /// A request of a deploy script failed and had no effect.
     NotDone {
         called: u64,
@@ -29,23 +29,23 @@ pub(crate) enum Event {
     /// The registry reported to a deploy script that all callers use this revision.
     Confirmed { at: u64, revision: u64 },
     /// A replica sent a view of the service to a caller.
-    Shown(Shown),
+    ObservedView(ObservedView),
     /// A read from one replica ended.
-    Question(Question),
+    ReplicaRead(ReplicaRead),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Call {
-    pub(crate) begun: u64,
+    pub(crate) started_at: u64,
     pub(crate) ended: u64,
     /// The revision that the caller used just before the call.
     pub(crate) followed: u64,
     /// The answer, or the error message.
-    pub(crate) answer: Result<Answer, String>,
+    pub(crate) response: Result<CallResponse, String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Answer {
+pub(crate) struct CallResponse {
     pub(crate) group: String,
     pub(crate) instance: String,
     /// The revision of the view that the caller selected the instance from.
@@ -53,7 +53,7 @@ pub(crate) struct Answer {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Shown {
+pub(crate) struct ObservedView {
     pub(crate) at: u64,
     pub(crate) replica: u64,
     pub(crate) revision: u64,
@@ -63,12 +63,12 @@ pub(crate) struct Shown {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Question {
-    pub(crate) begun: u64,
+pub(crate) struct ReplicaRead {
+    pub(crate) started_at: u64,
     pub(crate) ended: u64,
     pub(crate) replica: u64,
     /// The revision of the view, or the error message.
-    pub(crate) answer: Result<u64, String>,
+    pub(crate) response: Result<u64, String>,
 }
 
 /// Sends events to the test process, over stdout. It does not use a file: a busy disk would delay
@@ -81,7 +81,7 @@ impl Recorder {
     ///
     /// # Panics
     /// When the test process has closed the pipe. The checks need a history without gaps.
-    pub(crate) fn note(self, event: &Event) {
+    pub(crate) fn record(self, event: &Event) {
         let mut line = serde_json::to_vec(event).expect("an event can be written as JSON");
         line.push(b'\n');
         let mut stdout = io::stdout().lock();

@@ -9,11 +9,11 @@ use rustix::process::Signal;
 use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
-use trimtab_tests::process::clear_settings;
+use trimtab_tests::process::clear_trimtab_env;
 use trimtab_tests::registry::Registry;
 
+use crate::actors::SERVICE;
 use crate::network::Network;
-use crate::parts::SERVICE;
 
 /// The binary under test.
 pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
@@ -29,7 +29,7 @@ const SNAPSHOT_COUNT: &str = "50";
 /// Mounts a tmpfs over the data directory, then runs a command. Arguments: the size, the data
 /// directory, the command. Only this process sees the tmpfs, and the tmpfs disappears when the
 /// process ends.
-const ON_A_SMALL_DISK: &str =
+const SMALL_DISK_SCRIPT: &str =
     r#"mkdir -p "$2" && mount -t tmpfs -o "size=$1" tmpfs "$2" && shift 2 && exec "$@""#;
 
 /// The replicas of one registry, each on its own host.
@@ -79,8 +79,8 @@ impl Replicas {
     }
 
     /// The ids of all replicas except these.
-    pub(crate) fn others(&self, than: &[u64]) -> Vec<u64> {
-        self.registry.others(than)
+    pub(crate) fn others(&self, excluded: &[u64]) -> Vec<u64> {
+        self.registry.others(excluded)
     }
 
     pub(crate) fn address(&self, id: u64) -> String {
@@ -109,12 +109,12 @@ impl Replicas {
             None => network.command(&host(id), TRIMTAB),
             Some(size) => {
                 let mut command = network.command(&host(id), "sh");
-                command.args(["-c", ON_A_SMALL_DISK, "sh", size]);
+                command.args(["-c", SMALL_DISK_SCRIPT, "sh", size]);
                 command.arg(self.registry.data_dir(id)).arg(TRIMTAB);
                 command
             }
         };
-        clear_settings(&mut command);
+        clear_trimtab_env(&mut command);
         let hold = format!("{}ms", self.mass_expiry_hold.as_millis());
         let flags = ["--snapshot-count", SNAPSHOT_COUNT, "--mass-expiry-hold"];
         let http = http_address(network, id);
@@ -129,7 +129,7 @@ impl Replicas {
     }
 
     /// Waits until a replica that was removed from the cluster ends, then drops it from this list.
-    pub(crate) fn await_end(&mut self, id: u64) {
+    pub(crate) fn wait_for_exit(&mut self, id: u64) {
         self.registry.wait(id);
         self.registry.forget(id);
     }
@@ -162,10 +162,10 @@ impl Replicas {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// The number of lines with `words` in the log of a replica.
-    pub(crate) fn said(&self, id: u64, words: &str) -> usize {
+    /// The number of lines with `message` in the log of a replica.
+    pub(crate) fn count_log_lines(&self, id: u64, message: &str) -> usize {
         let log = self.registry.log(id);
-        log.lines().filter(|line| line.contains(words)).count()
+        log.lines().filter(|line| line.contains(message)).count()
     }
 
     pub(crate) fn kill(&mut self, id: u64) {
@@ -197,11 +197,11 @@ impl Replicas {
 
     /// Runs a `trimtab` command on the console, with the replicas `of` as endpoints. Returns the
     /// JSON output. If the command fails without output, returns its stderr.
-    pub(crate) fn ask(
+    pub(crate) fn run_command(
         &self,
         network: &Network,
         of: &[u64],
-        question: &[&str],
+        arguments: &[&str],
     ) -> Result<Value, String> {
         let endpoints: Vec<String> = of.iter().map(|id| self.address(*id)).collect();
         let mut command = network.command(&self.console, TRIMTAB);
@@ -213,33 +213,40 @@ impl Replicas {
             "--endpoints",
             &endpoints.join(","),
         ]);
-        let output = command.args(question).output().expect("trimtab can be run");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let output = command
+            .args(arguments)
+            .output()
+            .expect("trimtab can be run");
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
         if output.stdout.is_empty() && !output.status.success() {
-            return Err(said);
+            return Err(message);
         }
-        serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}; {said}"))
+        serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}; {message}"))
     }
 
     /// The cluster status from one replica. `None` if the command fails.
     pub(crate) fn status(&self, network: &Network, of: u64) -> Option<Value> {
-        self.ask(network, &[of], &["cluster", "status"]).ok()
+        self.run_command(network, &[of], &["cluster", "status"])
+            .ok()
     }
 
     /// Waits until one of these replicas reports a leader that is also one of them. Returns the id
     /// of the leader.
     pub(crate) fn leader(&self, network: &Network, of: &[u64]) -> u64 {
-        let asked = || {
-            let said = of.iter().filter_map(|id| self.status(network, *id));
-            said.filter_map(|status| status["leader_id"].as_u64())
+        let request = || {
+            let output = of.iter().filter_map(|id| self.status(network, *id));
+            output
+                .filter_map(|status| status["leader_id"].as_u64())
                 .find(|leader| of.contains(leader))
         };
-        wait_until(&format!("a leader among {of:?}"), asked)
+        wait_until(&format!("a leader among {of:?}"), request)
     }
 
     /// The view of the service from one replica. `None` if the command fails.
     pub(crate) fn view(&self, network: &Network, of: u64) -> Option<Value> {
-        let mut view = self.ask(network, &[of], &["resolve", SERVICE]).ok()?;
+        let mut view = self
+            .run_command(network, &[of], &["resolve", SERVICE])
+            .ok()?;
         view.as_object_mut()?.remove("possibly_stale");
         Some(view)
     }
@@ -248,7 +255,7 @@ impl Replicas {
     ///
     /// # Panics
     /// When they do not agree in time.
-    pub(crate) fn agree(&self, network: &Network) -> Value {
+    pub(crate) fn wait_for_agreement(&self, network: &Network) -> Value {
         let ids = self.ids();
         wait_until("the replicas to agree", || {
             let applied = ids

@@ -9,12 +9,12 @@ use crate::scenarios::{ALL, Scenario};
 use crate::{checker_self_test, network, stalls};
 
 /// The default number of scenarios that run at the same time.
-const AT_ONCE: usize = 2;
+const CONCURRENCY: usize = 2;
 
 pub(crate) fn run() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    arguments.test_threads.get_or_insert(AT_ONCE);
-    let trial = |scenario: &'static Scenario| Trial::test(scenario.name, || play(scenario));
+    arguments.test_threads.get_or_insert(CONCURRENCY);
+    let trial = |scenario: &'static Scenario| Trial::test(scenario.name, || run_scenario(scenario));
     let mut trials: Vec<Trial> = ALL.iter().map(trial).collect();
     trials.push(Trial::test("checks_find_planted_violations", || {
         checker_self_test::show();
@@ -24,7 +24,7 @@ pub(crate) fn run() -> ExitCode {
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-fn play(scenario: &Scenario) -> Result<(), Failed> {
+fn run_scenario(scenario: &Scenario) -> Result<(), Failed> {
     if let Some(reason) = network::forbidden() {
         return Err(format!("network namespaces need root and iproute2: {reason}").into());
     }
@@ -32,6 +32,6 @@ fn play(scenario: &Scenario) -> Result<(), Failed> {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("machines");
     let directory = directory.join(name);
     println!("{name}: logs and histories are in {}", directory.display());
-    println!("{name}: {}", (scenario.play)(&directory));
+    println!("{name}: {}", (scenario.run)(&directory));
     Ok(())
 }

@@ -1,16 +1,16 @@
 //! The scenarios, one file each.
 
-mod bad_weather;
-mod dark_zone;
-mod deaf_leader;
+mod asymmetric_partition;
+mod crash_loop;
 mod full_disk;
-mod half_unheard;
-mod killed_in_a_loop;
-mod leader_cut_off;
-mod members_change;
+mod isolated_leader;
+mod membership_change;
+mod packet_loss;
+mod partial_partition;
 mod paused_leader;
 mod quorum_lost;
-mod regions_cut;
+mod region_partition;
+mod zone_partition;
 
 use std::path::Path;
 
@@ -20,53 +20,53 @@ pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     /// Runs the scenario, with its logs and records in this directory. Panics when the scenario
     /// fails. Returns a summary of the measurements and the checked events.
-    pub(crate) play: fn(&Path) -> String,
+    pub(crate) run: fn(&Path) -> String,
 }
 
 /// All scenarios, the longest first.
 pub(crate) const ALL: &[Scenario] = &[
     Scenario {
-        name: "regions_cut",
-        play: regions_cut::play,
+        name: "region_partition",
+        run: region_partition::run,
     },
     Scenario {
-        name: "killed_in_a_loop",
-        play: killed_in_a_loop::play,
+        name: "crash_loop",
+        run: crash_loop::run,
     },
     Scenario {
-        name: "dark_zone",
-        play: dark_zone::play,
+        name: "zone_partition",
+        run: zone_partition::run,
     },
     Scenario {
         name: "full_disk",
-        play: full_disk::play,
+        run: full_disk::run,
     },
     Scenario {
-        name: "members_change",
-        play: members_change::play,
+        name: "membership_change",
+        run: membership_change::run,
     },
     Scenario {
-        name: "half_unheard",
-        play: half_unheard::play,
+        name: "partial_partition",
+        run: partial_partition::run,
     },
     Scenario {
         name: "quorum_lost",
-        play: quorum_lost::play,
+        run: quorum_lost::run,
     },
     Scenario {
-        name: "bad_weather",
-        play: bad_weather::play,
+        name: "packet_loss",
+        run: packet_loss::run,
     },
     Scenario {
         name: "paused_leader",
-        play: paused_leader::play,
+        run: paused_leader::run,
     },
     Scenario {
-        name: "deaf_leader",
-        play: deaf_leader::play,
+        name: "asymmetric_partition",
+        run: asymmetric_partition::run,
     },
     Scenario {
-        name: "leader_cut_off",
-        play: leader_cut_off::play,
+        name: "isolated_leader",
+        run: isolated_leader::run,
     },
 ];

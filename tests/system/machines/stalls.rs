@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use crate::clock::{self, micros};
 
 /// The time between two wake-ups of the thread that detects stalls.
-const PULSE: Duration = Duration::from_millis(50);
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// If the time between two wake-ups is longer than this, it counts as a stall.
-const LATE: Duration = Duration::from_millis(500);
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 
 static STALLS: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
 
@@ -20,9 +20,9 @@ pub(crate) fn watch() {
     std::thread::spawn(|| {
         let mut last = clock::now();
         loop {
-            std::thread::sleep(PULSE);
+            std::thread::sleep(TICK_INTERVAL);
             let now = clock::now();
-            if now - last > micros(LATE) {
+            if now - last > micros(STALL_THRESHOLD) {
                 let mut stalls = STALLS.lock();
                 stalls.push((last, now));
             }
@@ -36,6 +36,6 @@ pub(crate) fn within(from: u64, to: u64) -> u64 {
     let stalls = STALLS.lock();
     let overlaps = stalls
         .iter()
-        .map(|(begun, ended)| (*ended).min(to).saturating_sub((*begun).max(from)));
+        .map(|(started_at, ended)| (*ended).min(to).saturating_sub((*started_at).max(from)));
     overlaps.sum()
 }

@@ -9,8 +9,8 @@ use trimtab_tests::eventually::eventually;
 
 use crate::replicas::{IDS, Replicas};
 
-pub(crate) async fn check(present: &Path, next: &Path) {
-    let mut replicas = Replicas::start(present).await;
+pub(crate) async fn check(current: &Path, next: &Path) {
+    let mut replicas = Replicas::start(current).await;
     let client = Client::new(&replicas.endpoints()).expect("valid addresses");
     let mut registrations = Vec::new();
     for (port, group, capacity) in [(1, "v1", 100), (2, "v2", 100), (3, "small", 95)] {
@@ -34,7 +34,7 @@ pub(crate) async fn check(present: &Path, next: &Path) {
 
     // With both releases running, they disagree about that switch.
     for id in [1, 2] {
-        replicas.restart(id, present).await;
+        replicas.restart(id, current).await;
     }
     let attempt = async || switch(&replicas, 3, "small").await;
     eventually("ready instances", attempt, Result::is_ok)
@@ -45,7 +45,7 @@ pub(crate) async fn check(present: &Path, next: &Path) {
 
     // The documented recovery.
     replicas.lead(1).await;
-    replicas.rebuild(3, present).await;
+    replicas.rebuild(3, current).await;
     replicas
         .status("no alarm", |status| !has_alarm(status))
         .await;
@@ -54,7 +54,7 @@ pub(crate) async fn check(present: &Path, next: &Path) {
 
 async fn switch(replicas: &Replicas, id: u64, group: &str) -> Result<u64, Error> {
     let shift = ServiceShift::new("shop", ShiftTarget::SwitchTo(group.to_owned()));
-    let operator = replicas.operator_of(id);
+    let operator = replicas.operator_for(id);
     Ok(operator
         .shift(&[shift], &ChangeOptions::default())
         .await?
@@ -63,7 +63,7 @@ async fn switch(replicas: &Replicas, id: u64, group: &str) -> Result<u64, Error>
 
 async fn assert_route_revision(replicas: &Replicas, expected: u64) {
     for id in IDS {
-        let history = replicas.operator_of(id).history("shop", None).await;
+        let history = replicas.operator_for(id).history("shop", None).await;
         assert_eq!(
             history.expect("a history").changes[0].revision,
             expected,

@@ -26,8 +26,8 @@ const GROWING: &str = "jobs";
 /// A service with a READY group v1 and a STARTING group v2. The load does not change it.
 pub(crate) const IDLE: &str = "cart";
 
-const WRITE_PAUSE: Duration = Duration::from_millis(100);
-const READ_PAUSE: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+const READ_INTERVAL: Duration = Duration::from_millis(50);
 /// The TTL of the leases. After two thirds of this time without a keepalive, an instance is
 /// SUSPECT.
 const TTL: Duration = Duration::from_secs(6);
@@ -39,14 +39,14 @@ pub(crate) struct Load {
     balancer: Balancer,
     traffic: Traffic,
     /// The lock is held during each write.
-    written: Arc<Mutex<Written>>,
+    written: Arc<Mutex<AckedWrites>>,
     stop: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
 
 /// The acknowledged writes.
 #[derive(Default)]
-struct Written {
+struct AckedWrites {
     /// The revisions of shifts.
     shifts: BTreeSet<u64>,
     registrations: Vec<Registration>,
@@ -70,14 +70,14 @@ impl Load {
         ];
         let balancer = client.service(CALLED).connect().await.expect("a balancer");
         let traffic = Traffic::start(&CatalogClient::new(balancer.clone()), 4);
-        let written = Arc::new(Mutex::new(Written::default()));
+        let written = Arc::new(Mutex::new(AckedWrites::default()));
         let stop = CancellationToken::new();
         let operator = replicas.operator();
         let writer = write(operator, client, Arc::clone(&written), stop.clone());
         let mut tasks = vec![tokio::spawn(writer)];
         for id in IDS {
             tasks.push(tokio::spawn(read(
-                replicas.operator_of(id),
+                replicas.operator_for(id),
                 id,
                 stop.clone(),
             )));
@@ -99,7 +99,7 @@ impl Load {
         let shifts = self.written.lock().await.shifts.len();
         let more = async || self.written.lock().await.shifts.len();
         eventually("more shifts", more, |now| *now >= shifts + 3).await;
-        self.traffic.goes_on(100).await;
+        self.traffic.wait_for_progress(100).await;
 
         let written = self.written.lock().await;
         replicas.check_equal().await;
@@ -145,7 +145,7 @@ impl Load {
         for task in self.tasks {
             task.await.expect("no check failed");
         }
-        self.traffic.end_without_failure().await;
+        self.traffic.stop_and_assert_no_failures().await;
     }
 }
 
@@ -153,7 +153,7 @@ impl Load {
 async fn write(
     operator: AdminClient,
     client: Client,
-    written: Arc<Mutex<Written>>,
+    written: Arc<Mutex<AckedWrites>>,
     stop: CancellationToken,
 ) {
     for turn in 0_u32.. {
@@ -176,7 +176,11 @@ async fn write(
             .registrations
             .push(registration.expect("a registration succeeds"));
         drop(written);
-        if stop.run_until_cancelled(sleep(WRITE_PAUSE)).await.is_none() {
+        if stop
+            .run_until_cancelled(sleep(WRITE_INTERVAL))
+            .await
+            .is_none()
+        {
             return;
         }
     }
@@ -206,6 +210,6 @@ async fn read(operator: AdminClient, id: u64, stop: CancellationToken) {
             assert!(lost.is_empty(), "replica {id} removed {lost:?}");
             (*revision, *earlier) = (view.revision, instances);
         }
-        sleep(READ_PAUSE).await;
+        sleep(READ_INTERVAL).await;
     }
 }

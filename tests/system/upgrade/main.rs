@@ -21,7 +21,7 @@ use trimtab_tests::eventually::eventually;
 use load::Load;
 use replicas::{IDS, Replicas};
 
-const PRESENT: &str = env!("CARGO_BIN_EXE_trimtab");
+const CURRENT: &str = env!("CARGO_BIN_EXE_trimtab");
 
 /// The value of the new field in the changes that use it.
 const TICKET: &str = "OPS-7";
@@ -29,10 +29,10 @@ const TICKET: &str = "OPS-7";
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     let next = next_release::build();
-    let (present, next) = (Path::new(PRESENT), next.as_path());
-    changed_guard::check(present, next).await;
+    let (current, next) = (Path::new(CURRENT), next.as_path());
+    changed_guard::check(current, next).await;
 
-    let mut replicas = Replicas::start(present).await;
+    let mut replicas = Replicas::start(current).await;
     let load = Load::start(&replicas).await;
     load.check(&replicas).await;
 
@@ -43,16 +43,16 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     }
     for leader in [1, 3] {
         replicas.lead(leader).await;
-        check_held_back(&replicas, &[1, 2]).await;
+        check_gated(&replicas, &[1, 2]).await;
         load.check(&replicas).await;
     }
 
     let early = replicas.operator().finalize_upgrade().await;
-    assert!(matches!(early, Err(Error::Refused(_))), "{early:?}");
+    assert!(matches!(early, Err(Error::Rejected(_))), "{early:?}");
 
     // Downgrade one replica, then the other one.
     for id in [2, 1] {
-        replicas.restart(id, present).await;
+        replicas.restart(id, current).await;
         load.check(&replicas).await;
     }
 
@@ -65,8 +65,8 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
 
     // Until the upgrade is finalized, a downgrade is still possible.
     load.check(&replicas).await;
-    check_held_back(&replicas, &IDS).await;
-    replicas.restart(3, present).await;
+    check_gated(&replicas, &IDS).await;
+    replicas.restart(3, current).await;
     replicas.restart(3, next).await;
 
     let finalize = async || replicas.operator().finalize_upgrade().await;
@@ -102,29 +102,32 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
 
     // Now a downgrade is not possible. A failed attempt does not disturb the cluster.
     replicas.stop(3);
-    let said = replicas.refused(3, present);
+    let output = replicas.start_expecting_rejection(3, current);
     assert!(
-        said.contains("run the release that the other replicas run"),
-        "{said}"
+        output.contains("run the release that the other replicas run"),
+        "{output}"
     );
-    replicas.start_again(3, next).await;
-    let said = replicas.refused_member(4, present).await;
-    assert!(said.contains("supports cluster versions up to 1"), "{said}");
+    replicas.start_stopped(3, next).await;
+    let output = replicas.join_expecting_rejection(4, current).await;
+    assert!(
+        output.contains("supports cluster versions up to 1"),
+        "{output}"
+    );
     load.check(&replicas).await;
     load.end().await;
 }
 
 /// Checks that these replicas refuse the new command and the new field, also in a dry run. The
 /// error must name a solution.
-async fn check_held_back(replicas: &Replicas, ids: &[u64]) {
+async fn check_gated(replicas: &Replicas, ids: &[u64]) {
     for id in ids {
         for dry_run in [true, false] {
             let command = use_command(replicas, *id, dry_run).await;
             let field = use_field(replicas, *id, dry_run).await;
-            for refused in [command, field] {
-                let why = refused.expect_err("unsupported by replica 3").to_string();
+            for rejected in [command, field] {
+                let reason = rejected.expect_err("unsupported by replica 3").to_string();
                 let expected = "needs cluster version 2, and the cluster has version 1: run the same release on all";
-                assert!(why.contains(expected), "{why}");
+                assert!(reason.contains(expected), "{reason}");
             }
         }
     }
@@ -133,7 +136,7 @@ async fn check_held_back(replicas: &Replicas, ids: &[u64]) {
 /// Checks that the history of each replica contains all changes with the ticket.
 async fn check_tickets(replicas: &Replicas) {
     for id in IDS {
-        let history = replicas.operator_of(id).history(load::IDLE, None).await;
+        let history = replicas.operator_for(id).history(load::IDLE, None).await;
         let history = history.expect("a history").changes;
         let tickets = history.iter().filter(|change| change.subject == TICKET);
         assert_eq!(tickets.count(), IDS.len(), "replica {id}: {history:#?}");
@@ -173,6 +176,6 @@ async fn shift(
         ("v2".to_owned(), weight),
     ];
     let shift = ServiceShift::new(load::IDLE, ShiftTarget::Weights(weights.into()));
-    let shifted = replicas.operator_of(id).shift(&[shift], options).await?;
+    let shifted = replicas.operator_for(id).shift(&[shift], options).await?;
     Ok(shifted.revision)
 }

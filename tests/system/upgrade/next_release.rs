@@ -15,7 +15,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 /// The name of the new binary. It is in the same directory as `trimtab`.
-const PROGRAM: &str = "trimtab-next";
+const BINARY: &str = "trimtab-next";
 
 /// The version of the changed packages.
 pub(crate) const VERSION: &str = "99.0.0";
@@ -36,7 +36,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "    pub fn cluster_version(&self) -> u32 {
         match self {
             Self::ForceShift(_) => 2,
-            Self::Shift(asked) if !asked.change.ticket.is_empty() => 2,
+            Self::Shift(request) if !request.change.ticket.is_empty() => 2,
             _ => FIRST,
         }
 ",
@@ -53,8 +53,8 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ),
     (
         "server/registry/src/model/command.rs",
-        "            Self::Shift(asked) =>",
-        "            Self::Shift(asked) | Self::ForceShift(asked) =>",
+        "            Self::Shift(request) =>",
+        "            Self::Shift(request) | Self::ForceShift(request) =>",
     ),
     (
         "server/registry/src/encoding/commands.rs",
@@ -67,17 +67,17 @@ const CHANGES: &[(&str, &str, &str)] = &[
     (
         "server/registry/src/apply.rs",
         "            Command::SetClusterVersion(version) =>",
-        "            Command::ForceShift(asked) => {
-                let mut asked = asked.clone();
-                asked.change.force = true;
-                self.shift(at, &asked)
+        "            Command::ForceShift(request) => {
+                let mut request = request.clone();
+                request.change.force = true;
+                self.shift(at, &request)
             }
             Command::SetClusterVersion(version) =>",
     ),
     (
         "server/registry/src/apply/dry_run.rs",
-        "            Command::Shift(asked) =>",
-        "            Command::Shift(asked) | Command::ForceShift(asked) =>",
+        "            Command::Shift(request) =>",
+        "            Command::Shift(request) | Command::ForceShift(request) =>",
     ),
     (
         "server/src/operations/changes.rs",
@@ -215,7 +215,7 @@ pub(crate) fn build() -> PathBuf {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
         .args(["build", "--workspace", "--offline", "--locked"])
-        .args(["--bin", PROGRAM, "--test", "empty", "--profile", profile])
+        .args(["--bin", BINARY, "--test", "empty", "--profile", profile])
         .arg("--target-dir")
         .arg(directory.parent().expect("the target directory"))
         .current_dir(&copy)
@@ -226,7 +226,7 @@ pub(crate) fn build() -> PathBuf {
         built.status.success(),
         "the next release does not compile. Correct the changes in next_release.rs:\n{output}"
     );
-    directory.join(PROGRAM)
+    directory.join(BINARY)
 }
 
 /// Copies the source tree. Files and directories keep their modification times, because cargo uses

@@ -31,23 +31,23 @@ pub(crate) struct Replicas {
 
 impl Replicas {
     /// Starts all replicas with the same program.
-    pub(crate) async fn start(program: &Path) -> Self {
+    pub(crate) async fn start(binary: &Path) -> Self {
         let harness = Harness::replicas(3).flags(&["--snapshot-count", ENTRIES_PER_SNAPSHOT]);
-        let registry = block_in_place(|| harness.spawn(program));
+        let registry = block_in_place(|| harness.spawn(binary));
         Self { registry }
     }
 
-    /// Stops a replica, and starts it with `program`, which can be another release.
-    pub(crate) async fn restart(&mut self, id: u64, program: &Path) {
+    /// Stops a replica, and starts it with `binary`, which can be another release.
+    pub(crate) async fn restart(&mut self, id: u64, binary: &Path) {
         self.stop(id);
-        self.start_again(id, program).await;
+        self.start_stopped(id, binary).await;
     }
 
     /// Restarts a replica with an empty data directory, and readmits it.
-    pub(crate) async fn rebuild(&mut self, id: u64, program: &Path) {
+    pub(crate) async fn rebuild(&mut self, id: u64, binary: &Path) {
         self.stop(id);
         std::fs::remove_dir_all(self.registry.data_dir(id)).expect("removed");
-        self.serve(id, program);
+        self.serve(id, binary);
 
         let readmit = async || self.operator().readmit_replica(id, None).await;
         eventually("a readmission", readmit, Result::is_ok)
@@ -56,9 +56,9 @@ impl Replicas {
     }
 
     /// Starts a stopped replica.
-    pub(crate) async fn start_again(&mut self, id: u64, program: &Path) {
-        self.serve(id, program);
-        block_in_place(|| self.registry.until_ready(&[id]));
+    pub(crate) async fn start_stopped(&mut self, id: u64, binary: &Path) {
+        self.serve(id, binary);
+        block_in_place(|| self.registry.wait_until_ready(&[id]));
     }
 
     /// Stops a replica gracefully.
@@ -69,19 +69,19 @@ impl Replicas {
 
     /// Starts a stopped replica with a program that must refuse its data. Returns the log of the
     /// replica.
-    pub(crate) fn refused(&mut self, id: u64, program: &Path) -> String {
-        self.serve(id, program);
+    pub(crate) fn start_expecting_rejection(&mut self, id: u64, binary: &Path) -> String {
+        self.serve(id, binary);
         let status = block_in_place(|| self.registry.wait(id));
-        let said = self.registry.log(id);
-        assert!(!status.success(), "replica {id} accepts the data: {said}");
-        said
+        let output = self.registry.log(id);
+        assert!(!status.success(), "replica {id} accepts the data: {output}");
+        output
     }
 
     /// Starts a new replica that the cluster must refuse as a member. Returns the error.
-    pub(crate) async fn refused_member(&mut self, id: u64, program: &Path) -> String {
+    pub(crate) async fn join_expecting_rejection(&mut self, id: u64, binary: &Path) -> String {
         self.registry.add(id, unused_address());
         let own = self.registry.address(id);
-        self.serve(id, program);
+        self.serve(id, binary);
         let operator = self.operator();
         let add = async || {
             operator
@@ -94,18 +94,18 @@ impl Replicas {
             Ok(_) => true,
             Err(error) => !error.contains("no replica answers at"),
         };
-        let refused = eventually("the answer to a new replica", add, is_answered).await;
+        let rejected = eventually("the answer to a new replica", add, is_answered).await;
         self.registry.forget(id);
-        refused.expect_err("it must not become a member")
+        rejected.expect_err("it must not become a member")
     }
 
-    fn serve(&mut self, id: u64, program: &Path) {
-        self.registry.launch_with(id, command(program), &[]);
+    fn serve(&mut self, id: u64, binary: &Path) {
+        self.registry.launch_with(id, command(binary), &[]);
     }
 
     /// The addresses of the three replicas, in the format of `--endpoints`.
     pub(crate) fn endpoints(&self) -> String {
-        self.registry.endpoints_of(&IDS)
+        self.registry.endpoints_for(&IDS)
     }
 
     /// Creates an admin client for the cluster.
@@ -114,9 +114,9 @@ impl Replicas {
     }
 
     /// Creates an admin client that connects only to this replica.
-    pub(crate) fn operator_of(&self, id: u64) -> AdminClient {
+    pub(crate) fn operator_for(&self, id: u64) -> AdminClient {
         let address = Addresses::parse(&self.registry.address(id));
-        AdminClient::new(address.expect("a valid address")).with_deadline(DEADLINE)
+        AdminClient::new(address.expect("a valid address")).with_timeout(DEADLINE)
     }
 
     /// Waits until the status of the cluster satisfies the condition, and returns the status.
@@ -126,9 +126,9 @@ impl Replicas {
         is_done: impl Fn(&StatusResponse) -> bool,
     ) -> StatusResponse {
         let operator = self.operator();
-        let ask = async || operator.cluster_status().await;
+        let query = async || operator.cluster_status().await;
         let is_done = |status: &Result<StatusResponse, Error>| status.as_ref().is_ok_and(&is_done);
-        let status = eventually(what, ask, is_done).await;
+        let status = eventually(what, query, is_done).await;
         status.expect("it satisfies the condition")
     }
 
@@ -150,7 +150,7 @@ impl Replicas {
         let checksums = async || {
             let mut checksums = Vec::new();
             for id in IDS {
-                let state = download(&self.operator_of(id)).await;
+                let state = download(&self.operator_for(id)).await;
                 let state = state.map_err(|error| error.to_string())?;
                 checksums.push(trimtab_proto::checksum(&state));
             }

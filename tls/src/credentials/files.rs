@@ -10,8 +10,10 @@ use rustls::pki_types::{PrivateKeyDer, TrustAnchor};
 use rustls::sign::CertifiedKey;
 
 use super::bundle::Bundle;
-use super::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, Loaded, PROVIDER, Settings, TlsError, now};
-use crate::ca_file::{self, certificates, check_no_password, roots};
+use super::{
+    CA_FILE, CERTIFICATE_FILE, KEY_FILE, LoadedCredentials, PROVIDER, Settings, TlsError, now,
+};
+use crate::ca_file::{self, certificates, check_unencrypted, roots};
 use crate::certificate::Certificate;
 use crate::path::{self, Usage};
 
@@ -30,7 +32,7 @@ const CLOCK_MARGIN: u64 = 5;
 pub(super) struct Files {
     read_at: Instant,
     contents: Contents,
-    pub(super) loaded: Arc<Loaded>,
+    pub(super) loaded: Arc<LoadedCredentials>,
     /// The last error, and the number of consecutive readings that have failed.
     problem: Option<(TlsError, u32)>,
     /// The beginning of the last certificate that had to wait, so that the log names it once.
@@ -71,7 +73,7 @@ impl Files {
         self.read_at = Instant::now();
 
         let failures = self.problem.as_ref().map_or(0, |(_, failures)| *failures);
-        let error = self.use_changes(settings).err();
+        let error = self.reload(settings).err();
         self.problem = error.map(|error| (error, failures.saturating_add(1)));
         if let Some((error, FAILURES_MIN)) = &self.problem {
             tracing::warn!(%error, "the certificate files cannot be used; the earlier ones stay in use");
@@ -89,17 +91,17 @@ impl Files {
         }
 
         tracing::warn!(
-            before = loaded.cas(),
+            before = loaded.ca_count(),
             after = trusted.len(),
             "the trusted CAs changed because {CA_FILE} contains an expired CA"
         );
-        self.loaded = Arc::new(Loaded {
+        self.loaded = Arc::new(LoadedCredentials {
             roots: Arc::new(trusted),
-            ..Loaded::clone(loaded)
+            ..LoadedCredentials::clone(loaded)
         });
     }
 
-    fn use_changes(&mut self, settings: &Settings) -> Result<(), TlsError> {
+    fn reload(&mut self, settings: &Settings) -> Result<(), TlsError> {
         let read = Contents::read(&settings.directory)?;
         if read == self.contents {
             return Ok(());
@@ -129,7 +131,12 @@ impl Files {
 
     /// Keeps the old certificate while the new one is not valid yet. The new CAs are used at once,
     /// if they accept the old certificate.
-    fn wait_for(&mut self, begins: u64, ca: Vec<u8>, settings: &Settings) -> Result<(), TlsError> {
+    fn wait_for(
+        &mut self,
+        valid_from: u64,
+        ca: Vec<u8>,
+        settings: &Settings,
+    ) -> Result<(), TlsError> {
         if ca != self.contents.ca {
             let mixed = Contents {
                 ca,
@@ -141,8 +148,8 @@ impl Files {
             }
         }
 
-        let valid_in_s = begins.saturating_sub(now());
-        if begins > self.loaded.certificate.not_after + 1 {
+        let valid_in_s = valid_from.saturating_sub(now());
+        if valid_from > self.loaded.certificate.not_after + 1 {
             return Err(settings.error(
                 CERTIFICATE_FILE,
                 format!(
@@ -151,7 +158,7 @@ impl Files {
             ));
         }
 
-        if self.announced.replace(begins) != Some(begins) {
+        if self.announced.replace(valid_from) != Some(valid_from) {
             let directory = settings.directory.display();
             tracing::info!(%directory, valid_in_s, "the new certificate is used when it is valid");
         }
@@ -169,7 +176,7 @@ impl Contents {
         })
     }
 
-    fn parse(&self, settings: &Settings) -> Result<Loaded, TlsError> {
+    fn parse(&self, settings: &Settings) -> Result<LoadedCredentials, TlsError> {
         let directory = &settings.directory;
         let invalid = |reason: String| settings.error(CERTIFICATE_FILE, reason);
         let chain = certificates(&directory.join(CERTIFICATE_FILE), &self.certificate)?;
@@ -178,7 +185,7 @@ impl Contents {
         let certificate = Certificate::parse(leaf).map_err(|error| invalid(error.to_string()))?;
         let (roots, validities) = roots(&directory.join(CA_FILE), &self.ca)?;
 
-        check_no_password(&directory.join(KEY_FILE), &self.key)?;
+        check_unencrypted(&directory.join(KEY_FILE), &self.key)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key)
             .map_err(|error| settings.error(KEY_FILE, format!("it has no private key: {error}")))?;
         let key = CertifiedKey::from_der(chain.clone(), key, &PROVIDER).map_err(|error| {
@@ -204,7 +211,7 @@ impl Contents {
         }
 
         let trusted = bundle.trusted(&path.ca, settings.max_grace, now());
-        Ok(Loaded {
+        Ok(LoadedCredentials {
             certificate: Certificate {
                 not_after: path.validity.not_after,
                 ..certificate

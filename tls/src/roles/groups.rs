@@ -42,7 +42,7 @@ impl GroupMapping {
 
 impl RoleMapping {
     /// The role that has the rights of all groups of a user. `None`: no mapping names one of them.
-    pub fn role_of_user(&self, user: &str, groups: &[&str]) -> Option<Role> {
+    pub fn user_role(&self, user: &str, groups: &[&str]) -> Option<Role> {
         let mut role = None;
         let mut services = BTreeSet::new();
         let applies = |mapping: &&GroupMapping| {
@@ -77,7 +77,7 @@ mod tests {
     fn user_has_the_rights_of_all_groups() {
         let texts = "reader=group:all deployer/a=group:x:y deployer/b=group:b operator=group:sre";
         let mapping = mapping(texts).unwrap();
-        let role = |groups| Some(mapping.role_of_user("ann", groups)?.to_string());
+        let role = |groups| Some(mapping.user_role("ann", groups)?.to_string());
         assert_eq!(role(&["*", "", "SRE"]), None);
         assert_eq!(role(&["all"]).unwrap(), "reader/ann");
         assert_eq!(role(&["b", "all", "x:y"]).unwrap(), "deployer/a/b");

@@ -193,18 +193,18 @@ async fn each_side_proves_its_identity() {
 async fn reader_and_revoked_replica_are_refused_as_replicas() {
     let certificates = Certificates::new();
     let client = certificates.load("service/cart");
-    let refusal = async |role| {
+    let rejection = async |role| {
         let server = certificates.load(role);
         let done = handshake(&client, &server, replica(&client, None)).await;
         done.err().map(|(client, _)| client)
     };
-    let error = refusal("reader").await.expect("refused");
+    let error = rejection("reader").await.expect("refused");
     assert!(error.contains("not to a replica"), "{error}");
-    assert_eq!(refusal("replica/3").await, None);
+    assert_eq!(rejection("replica/3").await, None);
     client.set_revoked(HashSet::from(["spiffe://trimtab/replica/3".into()]));
-    let error = refusal("replica/3").await.expect("refused");
+    let error = rejection("replica/3").await.expect("refused");
     assert!(error.contains("revoked"), "{error}");
-    assert_eq!(refusal("replica/2").await, None);
+    assert_eq!(rejection("replica/2").await, None);
 }
 
 #[tokio::test]
@@ -279,17 +279,17 @@ async fn refused_client_is_remembered_until_it_has_a_new_certificate_or_is_revok
     // So that it does not read the new files.
     std::fs::remove_dir_all(directory).expect("removed");
     let identity = expired.current().identity().clone();
-    let refused = || handshake(&expired, &server, Expected::HostName);
+    let rejected = || handshake(&expired, &server, Expected::HostName);
     let remembered = || server.expired_clients().len();
 
-    refused().await.expect_err("refused");
+    rejected().await.expect_err("refused");
     assert_eq!(remembered(), 1);
     let renewed = certificates.load("service/cart");
     let done = handshake(&renewed, &server, Expected::HostName).await;
     assert!(done.is_ok(), "{done:?}");
     assert_eq!(remembered(), 0);
 
-    refused().await.expect_err("refused");
+    rejected().await.expect_err("refused");
     assert_eq!(remembered(), 1);
     server.set_revoked([identity].into());
     assert_eq!(remembered(), 0);
@@ -307,11 +307,11 @@ async fn plaintext_is_accepted_only_if_allowed() {
         let (address, served) = serve(server.clone(), options).await;
         let mut stream = TcpStream::connect(address).await.expect("connected");
         stream.write_all(b"PRI * HTTP/2.0").await.expect("written");
-        let mut answer = vec![0; 256];
-        let length = stream.read(&mut answer).await.expect("an answer");
+        let mut response = vec![0; 256];
+        let length = stream.read(&mut response).await.expect("an answer");
         drop(stream);
         assert_eq!(served.await.expect("no panic").is_ok(), allow_plaintext);
-        let hint = String::from_utf8_lossy(&answer[..length]).contains("needs TLS");
+        let hint = String::from_utf8_lossy(&response[..length]).contains("needs TLS");
         assert_eq!(hint, !allow_plaintext);
     }
 }
@@ -365,8 +365,8 @@ async fn certificate_with_many_intermediate_cas_is_refused() {
     let cart = load(4).expect("valid files");
     let seen = handshake(&cart, &server, replica(&cart, None)).await;
     seen.expect("accepted");
-    let refused = load(5).expect_err("too many").to_string();
-    assert!(refused.contains("5 intermediate CAs"), "{refused}");
+    let rejected = load(5).expect_err("too many").to_string();
+    assert!(rejected.contains("5 intermediate CAs"), "{rejected}");
 }
 
 #[test]

@@ -107,7 +107,7 @@ impl Directory {
         Credentials::load(self.0.path(), GRACE_MAX).expect("valid files")
     }
 
-    fn refusal(&self) -> String {
+    fn rejection(&self) -> String {
         let loaded = Credentials::load(self.0.path(), GRACE_MAX);
         loaded.map(drop).expect_err("invalid files").reason
     }
@@ -123,7 +123,7 @@ async fn seen_by_server(credentials: &Credentials) -> Certificate {
     served.expect("accepted").expect("a certificate")
 }
 
-async fn until(what: &str, is_met: impl Fn() -> bool) {
+async fn wait_until(what: &str, is_met: impl Fn() -> bool) {
     for _ in 0..600 {
         if is_met() {
             return;
@@ -150,12 +150,12 @@ async fn renewed_certificate_is_used_only_when_it_is_valid() {
 
     let later = ca.issue("later", 3_600..2 * DAY, BOTH);
     directory.write(&later, &[], &[&root, &next]);
-    until("the next CA", || credentials.current().cas() == 2).await;
+    wait_until("the next CA", || credentials.current().ca_count() == 2).await;
     assert_eq!(identity(), "spiffe://corp/old");
     assert_eq!(credentials.problem(), None);
 
     directory.write(&ca.issue("soon", 2..2 * DAY, BOTH), &[], &[&root, &next]);
-    until("the new certificate", || identity() != "spiffe://corp/old").await;
+    wait_until("the new certificate", || identity() != "spiffe://corp/old").await;
     let seen = handshake(&credentials, &credentials, Expected::HostName).await;
     assert_eq!(seen.expect("accepted"), "spiffe://corp/soon");
 }
@@ -167,7 +167,7 @@ async fn renewed_certificate_that_begins_after_the_end_of_the_old_one_is_a_probl
     let directory = Directory::new(&ca.issue("old", VALID, BOTH), &[], &[&root]);
     let credentials = directory.load();
     directory.write(&ca.issue("new", 2 * DAY..3 * DAY, BOTH), &[], &[&root]);
-    until("a problem", || credentials.problem().is_some()).await;
+    wait_until("a problem", || credentials.problem().is_some()).await;
     let reason = credentials.problem().expect("a problem").reason;
     assert!(reason.contains("not valid yet"), "{reason}");
 }
@@ -262,7 +262,10 @@ async fn expired_ca_is_distrusted_without_a_file_change() {
         [&old, &new].map(|ca| Directory::new(&ca.issue("cart", VALID, BOTH), &[], &[&cas]));
     let [client, server] = directories.each_ref().map(Directory::load);
 
-    until("the grace period to end", || server.current().cas() == 1).await;
+    wait_until("the grace period to end", || {
+        server.current().ca_count() == 1
+    })
+    .await;
     let seen = handshake(&client, &server, Expected::HostName).await;
     seen.expect_err("its CA has expired");
 }
@@ -271,12 +274,12 @@ async fn expired_ca_is_distrusted_without_a_file_change() {
 fn errors_begin_with_the_cause() {
     let (ca, team) = (Ca::new("root"), Ca::new("team"));
     let root = ca.root(LONG);
-    let refusal = |leaf: &Leaf, intermediates: &[&str], expected: &str| {
-        let reason = Directory::new(leaf, intermediates, &[&root]).refusal();
+    let rejection = |leaf: &Leaf, intermediates: &[&str], expected: &str| {
+        let reason = Directory::new(leaf, intermediates, &[&root]).rejection();
         assert!(reason.starts_with(expected), "{reason}");
     };
     let only_server = ca.issue("cart", VALID, &[ServerAuth]);
-    refusal(&only_server, &[], "its extended key usage lacks clientAuth");
+    rejection(&only_server, &[], "its extended key usage lacks clientAuth");
 
     for key in [
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n",
@@ -284,7 +287,7 @@ fn errors_begin_with_the_cause() {
     ] {
         let mut leaf = ca.issue("cart", VALID, BOTH);
         leaf.key = key.to_owned();
-        refusal(&leaf, &[], "the key has a password");
+        rejection(&leaf, &[], "the key has a password");
     }
 
     let leaf = team.issue("cart", VALID, BOTH);
@@ -296,9 +299,9 @@ fn errors_begin_with_the_cause() {
         )],
     });
     let constrained = team.signed_with(&ca, constrained);
-    refusal(&leaf, &[&constrained], "the name constraints of its CA");
+    rejection(&leaf, &[&constrained], "the name constraints of its CA");
     let ended = team.signed_by(&ca, -9 * DAY..-2 * DAY);
-    refusal(
+    rejection(
         &leaf,
         &[&ended],
         "an intermediate CA is not valid at any time",
@@ -316,8 +319,8 @@ async fn server_keeps_its_certificate_if_the_new_one_is_only_for_clients() {
 
     directory.write(&ca.issue("new", VALID, &[ClientAuth]), &[], &[&root]);
     let is_new = || client.current().identity().as_str() == "spiffe://corp/new";
-    until("the new certificate", is_new).await;
-    until("a problem", || server.problem().is_some()).await;
+    wait_until("the new certificate", is_new).await;
+    wait_until("a problem", || server.problem().is_some()).await;
     let reason = server.problem().expect("a problem").reason;
     assert!(reason.contains("lacks serverAuth"), "{reason}");
     let seen = handshake(&client, &server, Expected::HostName).await;

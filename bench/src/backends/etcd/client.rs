@@ -15,7 +15,7 @@ use super::v3::{
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
     watch_request,
 };
-use crate::backends::{Client, Found, KeepaliveStream, Lease, Watcher};
+use crate::backends::{Client, KeepaliveStream, Lease, LookupResponse, Watcher};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::fixtures::Instance;
@@ -84,8 +84,8 @@ impl Client for EtcdClient {
         ttl: Duration,
     ) -> Result<Lease> {
         let lease = self.grant(connection, ttl).await?;
-        let answer = self.kv(connection).put(put(instance, lease)).await;
-        answer.map_err(Error::call("putting a key"))?;
+        let response = self.kv(connection).put(put(instance, lease)).await;
+        response.map_err(Error::call("putting a key"))?;
         Ok(Lease {
             instance: instance.clone(),
             id: lease.cast_unsigned(),
@@ -93,7 +93,7 @@ impl Client for EtcdClient {
     }
 
     /// Grants one lease for all instances, and puts all keys in one transaction.
-    async fn register_many(
+    async fn register_batch(
         &self,
         connection: usize,
         instances: &[Instance],
@@ -104,21 +104,21 @@ impl Client for EtcdClient {
             request: Some(request_op::Request::RequestPut(put(instance, lease))),
         };
         let success = instances.iter().map(operation).collect();
-        let answer = self.kv(connection).txn(TxnRequest { success }).await;
-        answer.map(drop).map_err(Error::call("putting many keys"))
+        let response = self.kv(connection).txn(TxnRequest { success }).await;
+        response.map(drop).map_err(Error::call("putting many keys"))
     }
 
     /// Makes a serializable read: the server reads its local state, like Trimtab.
-    async fn lookup(&self, connection: usize, service: &str) -> Result<Found> {
+    async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse> {
         let (key, range_end) = key_range(service);
         let request = RangeRequest {
             key: key.into(),
             range_end: range_end.into(),
             serializable: true,
         };
-        let answer = self.kv(connection).range(request).await;
-        let answer = answer.map_err(Error::call("looking up"))?;
-        Ok(Found::Instances(answer.into_inner().kvs.len()))
+        let response = self.kv(connection).range(request).await;
+        let response = response.map_err(Error::call("looking up"))?;
+        Ok(LookupResponse::Instances(response.into_inner().kvs.len()))
     }
 
     /// A keepalive message of etcd has exactly one lease.
@@ -154,9 +154,9 @@ impl Client for EtcdClient {
             value: weights.to_string().into(),
             lease: 0,
         };
-        let answer = self.kv(0).put(request).await;
-        let answer = answer.map_err(Error::call("putting a key"))?.into_inner();
-        Ok(answer
+        let response = self.kv(0).put(request).await;
+        let response = response.map_err(Error::call("putting a key"))?.into_inner();
+        Ok(response
             .header
             .map_or(0, |header| header.revision.cast_unsigned()))
     }
@@ -215,7 +215,7 @@ impl EtcdKeepalives {
 
 #[async_trait]
 impl KeepaliveStream for EtcdKeepalives {
-    async fn extend_all(&mut self) -> Result<()> {
+    async fn renew_all(&mut self) -> Result<()> {
         let leases = self.leases.clone();
         for chunk in leases.chunks(KEEPALIVES_IN_FLIGHT) {
             for &id in chunk {

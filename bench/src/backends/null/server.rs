@@ -31,7 +31,7 @@ use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name};
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = std::result::Result<T, Status>> + Send>>;
-type Answer<T> = std::result::Result<Response<T>, Status>;
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 /// The state of the null server. All connections share it.
 #[derive(Clone, Debug)]
@@ -62,7 +62,7 @@ pub(super) async fn serve(address: SocketAddr) -> Result<()> {
 
 fn view(instances: usize) -> Bytes {
     let service = format!("null-x{instances}");
-    let instance = |number| wire_instance(&Instance::of_service(&service, number));
+    let instance = |number| wire_instance(&Instance::for_service(&service, number));
     let weights = vec![GroupWeight {
         group: group_name(0),
         basis_points: 10_000,
@@ -119,7 +119,7 @@ macro_rules! serve {
         #[async_trait]
         impl $service for Null {
             $($methods)*
-            $(async fn $name(&self, _request: Request<$request>) -> Answer<$response> {
+            $(async fn $name(&self, _request: Request<$request>) -> RpcResult<$response> {
                 Err(Status::unimplemented("the null server does not have this"))
             })*
         }
@@ -128,14 +128,14 @@ macro_rules! serve {
 
 serve! {
     Registration {
-        async fn register(&self, request: Request<RegisterRequest>) -> Answer<RegisterResponse> {
+        async fn register(&self, request: Request<RegisterRequest>) -> RpcResult<RegisterResponse> {
             Ok(Response::new(registered(request.into_inner())))
         }
 
         async fn register_batch(
             &self,
             request: Request<RegisterBatchRequest>,
-        ) -> Answer<RegisterBatchResponse> {
+        ) -> RpcResult<RegisterBatchResponse> {
             let requests = request.into_inner().requests.into_iter();
             let results = requests.map(|request| RegisterBatchResult {
                 result: Some(register_batch_result::Result::Registered(registered(request))),
@@ -146,7 +146,7 @@ serve! {
 
         type KeepaliveStream = ResponseStream<KeepaliveResponse>;
 
-        async fn keepalive(&self, request: Request<Streaming<KeepaliveRequest>>) -> Answer<Self::KeepaliveStream> {
+        async fn keepalive(&self, request: Request<Streaming<KeepaliveRequest>>) -> RpcResult<Self::KeepaliveStream> {
             let requests = request.into_inner();
             let responses = requests.map(|request| request.map(|_| KeepaliveResponse::default()));
             Ok(Response::new(Box::pin(responses)))
@@ -160,7 +160,7 @@ serve! {
 
 serve! {
     Discovery {
-        async fn resolve(&self, request: Request<ResolveRequest>) -> Answer<ResolveResponse> {
+        async fn resolve(&self, request: Request<ResolveRequest>) -> RpcResult<ResolveResponse> {
             let update = self.update(request.into_inner().service, 1);
             Ok(Response::new(ResolveResponse {
                 result: Some(resolve_response::Result::View(update)),
@@ -170,7 +170,7 @@ serve! {
 
         type WatchStream = ResponseStream<WatchResponse>;
 
-        async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Answer<Self::WatchStream> {
+        async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
             let mut revision = self.revision.subscribe();
             revision.mark_changed();
             let session = WatchSession {
@@ -189,7 +189,7 @@ serve! {
         async fn list_services(
             &self,
             _request: Request<ListServicesRequest>,
-        ) -> Answer<ListServicesResponse> {
+        ) -> RpcResult<ListServicesResponse> {
             Ok(Response::new(ListServicesResponse::default()))
         }
     }
@@ -198,7 +198,7 @@ serve! {
 
 serve! {
     Routing {
-        async fn shift(&self, _request: Request<ShiftRequest>) -> Answer<ShiftResponse> {
+        async fn shift(&self, _request: Request<ShiftRequest>) -> RpcResult<ShiftResponse> {
             self.revision.send_modify(|revision| *revision += 1);
             Ok(Response::new(ShiftResponse {
                 revision: *self.revision.borrow(),

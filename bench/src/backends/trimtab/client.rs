@@ -17,7 +17,7 @@ use trimtab_proto::v1::{
 };
 
 use super::watcher;
-use crate::backends::{Client, Found, KeepaliveStream, Lease, Watcher};
+use crate::backends::{Client, KeepaliveStream, Lease, LookupResponse, Watcher};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name};
@@ -116,7 +116,7 @@ impl Client for TrimtabClient {
         })
     }
 
-    async fn register_many(
+    async fn register_batch(
         &self,
         connection: usize,
         instances: &[Instance],
@@ -143,7 +143,7 @@ impl Client for TrimtabClient {
         response.map(drop).map_err(Error::call("deregistering"))
     }
 
-    async fn lookup(&self, connection: usize, service: &str) -> Result<Found> {
+    async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse> {
         let request = ResolveRequest {
             service: service.to_owned(),
             ..ResolveRequest::default()
@@ -151,7 +151,9 @@ impl Client for TrimtabClient {
         let response = self.discovery(connection).resolve(request).await;
         let response = response.map_err(Error::call("looking up"))?.into_inner();
         match response.result {
-            Some(resolve_response::Result::View(update)) => Ok(Found::EncodedView(update.view)),
+            Some(resolve_response::Result::View(update)) => {
+                Ok(LookupResponse::EncodedView(update.view))
+            }
             _ => Err(Error::Other(format!("a lookup of {service} had no view"))),
         }
     }
@@ -222,12 +224,12 @@ impl Client for TrimtabClient {
         };
         let acks = RoutingClient::new(self.channels.get(0)).acks(request).await;
         let mut acks = acks.map_err(Error::call("waiting for acks"))?.into_inner();
-        while let Some(answer) = acks
+        while let Some(response) = acks
             .message()
             .await
             .map_err(Error::call("waiting for acks"))?
         {
-            if answer.complete {
+            if response.complete {
                 return Ok(());
             }
         }
@@ -243,7 +245,7 @@ struct TrimtabKeepalives {
 
 #[async_trait]
 impl KeepaliveStream for TrimtabKeepalives {
-    async fn extend_all(&mut self) -> Result<()> {
+    async fn renew_all(&mut self) -> Result<()> {
         for message in &self.messages {
             let sent = self.requests.send(message.clone()).await;
             sent.map_err(Error::other("sending keepalives"))?;

@@ -15,7 +15,7 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Streaming, async_trait};
 use tonic_prost::ProstCodec;
-use trimtab_proto::v1::watch_request::Kind as Ask;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
 use trimtab_proto::v1::{Ack, Hello, Subscribe, ViewUpdate, WatchRequest};
 
 use crate::backends::Watcher;
@@ -70,8 +70,8 @@ pub(super) async fn open(
         accepts_deltas: true,
         ..Subscribe::default()
     };
-    send(&requests, Ask::Hello(hello)).await?;
-    send(&requests, Ask::Subscribe(subscribe)).await?;
+    send(&requests, RequestKind::Hello(hello)).await?;
+    send(&requests, RequestKind::Subscribe(subscribe)).await?;
     let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     client.ready().await.map_err(Error::other("connecting"))?;
     let request = Request::new(ReceiverStream::new(receiver));
@@ -90,7 +90,7 @@ pub(super) async fn open(
     Ok(Box::new(watcher))
 }
 
-async fn send(requests: &mpsc::Sender<WatchRequest>, ask: Ask) -> Result<()> {
+async fn send(requests: &mpsc::Sender<WatchRequest>, ask: RequestKind) -> Result<()> {
     let sent = requests.send(WatchRequest { kind: Some(ask) }).await;
     sent.map_err(Error::other("sending on a watch"))
 }
@@ -101,7 +101,7 @@ impl TrimtabWatcher {
             return Ok(());
         };
         let service = self.service.clone();
-        send(&self.requests, Ask::Ack(Ack { service, revision })).await
+        send(&self.requests, RequestKind::Ack(Ack { service, revision })).await
     }
 }
 

@@ -53,7 +53,7 @@ impl HttpRequests {
             .block_on(FakeRegistry::start())
             .map_err(Error::other("starting a registry"))?;
         let mut service = FakeService::new("prices").weight("v1", 10_000);
-        service.put(FakeInstance::new("i1", "v1", address.to_string()));
+        service.insert_instance(FakeInstance::new("i1", "v1", address.to_string()));
         registry
             .publish(service)
             .map_err(Error::other("publishing a service"))?;
@@ -104,7 +104,7 @@ impl Caller {
     /// Makes [`REQUESTS`] calls. Returns the average CPU time of this thread for one, in nanoseconds.
     async fn measure(&self, in_flight: u64) -> Result<f64> {
         let requests_per_task = REQUESTS / in_flight;
-        let begun = thread_cpu();
+        let started_at = thread_cpu();
 
         let mut tasks = JoinSet::new();
         for _ in 0..in_flight {
@@ -120,7 +120,7 @@ impl Caller {
             ended.map_err(Error::other("a caller"))??;
         }
 
-        Ok((thread_cpu() - begun).as_nanos() as f64 / (requests_per_task * in_flight) as f64)
+        Ok((thread_cpu() - started_at).as_nanos() as f64 / (requests_per_task * in_flight) as f64)
     }
 
     async fn get_price(&self) -> Result<Price> {

@@ -110,7 +110,7 @@ async fn connect(
         let mut service = FakeService::new(name);
         for group in groups {
             service = service.weight(*group, 10_000 / groups.len() as u32);
-            service.put(FakeInstance::new(*group, *group, address.to_string()));
+            service.insert_instance(FakeInstance::new(*group, *group, address.to_string()));
         }
         if let [_, canary] = groups {
             service = service.canary(*canary);
@@ -142,7 +142,7 @@ where
     C::ResponseBody: HttpBody<Data = Bytes> + Send + 'static,
     <C::ResponseBody as HttpBody>::Error: Into<StdError> + Send,
 {
-    let begun = thread_cpu();
+    let started_at = thread_cpu();
     let mut callers = JoinSet::new();
     for _ in 0..in_flight {
         let mut client = client.clone();
@@ -158,5 +158,5 @@ where
         ended.map_err(Error::other("a caller"))??;
     }
     let requests = REQUESTS / in_flight * in_flight;
-    Ok((thread_cpu() - begun).as_nanos() as f64 / requests as f64)
+    Ok((thread_cpu() - started_at).as_nanos() as f64 / requests as f64)
 }

@@ -8,7 +8,7 @@ use trimtab_proto::v1::{ConnectedClient, ListClientsResponse};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::format::{format_age, format_count};
-use crate::output::table::{Cell, NOTHING, NOTICE, Table};
+use crate::output::table::{Cell, NOTICE, PLACEHOLDER, Table};
 
 #[derive(Debug, Args)]
 pub(super) struct ClientsArgs {
@@ -20,12 +20,12 @@ pub(super) struct ClientsArgs {
 pub(super) async fn run(args: &ClientsArgs, context: &Context) -> Result<(), CliError> {
     let list = context.admin.clients(args.plaintext).await?;
     context.output.result(&list, table)?;
-    context.output.warnings(&missing(&list));
+    context.output.warnings(&omission_warnings(&list));
     Ok(())
 }
 
 /// Warnings about clients that are not in the list.
-fn missing(list: &ListClientsResponse) -> Vec<String> {
+fn omission_warnings(list: &ListClientsResponse) -> Vec<String> {
     let mut warnings: Vec<String> = list
         .unreachable_replicas
         .iter()
@@ -53,7 +53,7 @@ fn table(list: &ListClientsResponse) -> String {
             role(client),
             client.uses.join(", ").into(),
             version(client).into(),
-            certificate_end(client).into(),
+            certificate_expiry(client).into(),
             connections(client).into(),
             client.replica_id.to_string().into(),
         ]);
@@ -64,17 +64,17 @@ fn table(list: &ListClientsResponse) -> String {
 
 fn version(client: &ConnectedClient) -> &str {
     match client.user_agent.as_str() {
-        "" => NOTHING,
+        "" => PLACEHOLDER,
         user_agent => user_agent,
     }
 }
 
 /// The date on which the certificate of the client ends.
-fn certificate_end(client: &ConnectedClient) -> String {
-    let Some(ends) = from_seconds(client.certificate_expires_at) else {
-        return NOTHING.to_owned();
+fn certificate_expiry(client: &ConnectedClient) -> String {
+    let Some(expires_at) = from_seconds(client.certificate_expires_at) else {
+        return PLACEHOLDER.to_owned();
     };
-    let time = format_rfc3339_seconds(ends).to_string();
+    let time = format_rfc3339_seconds(expires_at).to_string();
     time.chars().take("2026-12-24".len()).collect()
 }
 
@@ -89,7 +89,7 @@ fn connections(client: &ConnectedClient) -> String {
 fn role(client: &ConnectedClient) -> Cell {
     match client.role.as_str() {
         "" if client.is_plaintext => Cell::styled("all, without TLS", NOTICE),
-        "" => NOTHING.into(),
+        "" => PLACEHOLDER.into(),
         role => role.into(),
     }
 }

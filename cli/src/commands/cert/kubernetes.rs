@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use trimtab_tls::Role;
-use trimtab_tls::issue::{Authority, Issued};
+use trimtab_tls::issue::{Authority, IssuedCertificate};
 
-use super::{failed, invalid, issue, not_written, parse_host, user_name, with_common_hosts};
+use super::{failed, invalid, issue, parse_host, user_name, with_common_hosts, write_error};
 use crate::args::positive_duration;
 use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
@@ -87,7 +87,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     let operator = issue(Role::Operator(user_name().into()), &[])?;
     operator
         .write(&operator_directory)
-        .map_err(not_written(&operator_directory))?;
+        .map_err(write_error(&operator_directory))?;
 
     let mut items = vec![
         secret(args, &args.namespace, "replica", &replica),
@@ -115,7 +115,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
 
 fn create_authority(directory: &Path) -> Result<Authority, CliError> {
     let authority = Authority::new().map_err(failed)?;
-    authority.write(directory).map_err(not_written(directory))?;
+    authority.write(directory).map_err(write_error(directory))?;
     Ok(authority)
 }
 
@@ -141,7 +141,12 @@ fn replica_hosts(args: &KubernetesArgs) -> Vec<String> {
     with_common_hosts(&hosts)
 }
 
-fn secret(args: &KubernetesArgs, namespace: &str, suffix: &str, issued: &Issued) -> Value {
+fn secret(
+    args: &KubernetesArgs,
+    namespace: &str,
+    suffix: &str,
+    issued: &IssuedCertificate,
+) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "Secret",

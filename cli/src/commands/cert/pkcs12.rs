@@ -7,7 +7,7 @@ use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyC
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use tower::BoxError;
-use trimtab_tls::issue::{Issued, replace_files};
+use trimtab_tls::issue::{IssuedCertificate, replace_files};
 
 pub(super) const KEY_STORE: &str = "keystore.p12";
 const TRUST_STORE: &str = "truststore.p12";
@@ -15,12 +15,12 @@ const TRUST_STORE: &str = "truststore.p12";
 /// Java needs a password, and this is its usual one. Only the mode of the file protects the key.
 const PASSWORD: &str = "changeit";
 
-pub(super) fn write(issued: &Issued, directory: &Path) -> io::Result<()> {
+pub(super) fn write(issued: &IssuedCertificate, directory: &Path) -> io::Result<()> {
     let [keys, trusted] = encode(issued, directory).map_err(io::Error::other)?;
     replace_files(directory, &[(TRUST_STORE, &trusted), (KEY_STORE, &keys)])
 }
 
-fn encode(issued: &Issued, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
+fn encode(issued: &IssuedCertificate, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
     let [_, (_, key), (_, chain)] = issued.files();
 
     let mut keys = KeyStore::new();

@@ -13,7 +13,7 @@ const OTHER_MINUTES: f64 = 5.0;
 const BAKE_REQUESTS_MIN: f64 = 30.0;
 
 /// With fewer calls a second, the default bake ends without proof that failures are rare.
-const PROOF_RATE: f64 = 7.0;
+const CONCLUSIVE_RATE_MIN: f64 = 7.0;
 
 /// The calls a second, as far as they are known.
 pub(super) fn rate(status: &DescribeResponse) -> f64 {
@@ -30,12 +30,12 @@ pub(super) fn describe(
     if !signals.contains(&"error-rate") {
         return None;
     }
-    let judged = format!("It would judge {} and restarts", signals.join(", "));
+    let analyzed = format!("It would judge {} and restarts", signals.join(", "));
 
     let rate = rate(status);
     if rate == 0.0 {
         return Some(format!(
-            "{judged}. The default plan takes at least 15 minutes. The rate of calls is known only when it runs"
+            "{analyzed}. The default plan takes at least 15 minutes. The rate of calls is known only when it runs"
         ));
     }
 
@@ -47,12 +47,12 @@ pub(super) fn describe(
         format_rate(rate),
         OTHER_MINUTES + bake_minutes
     );
-    if rate < PROOF_RATE {
+    if rate < CONCLUSIVE_RATE_MIN {
         return Some(format!(
-            "{judged}. {time}, but with so few calls a small fault can ship. A longer --bake helps"
+            "{analyzed}. {time}, but with so few calls a small fault can ship. A longer --bake helps"
         ));
     }
-    Some(format!("{judged}. {time}"))
+    Some(format!("{analyzed}. {time}"))
 }
 
 /// Returns the signals that the reports of callers and the metrics of instances provide.

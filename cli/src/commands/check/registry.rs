@@ -7,7 +7,7 @@ use trimtab_proto::v1::{Alarm, AlarmKind, Severity, StatusResponse};
 use super::Check;
 
 /// With fewer voters, the loss of one replica ends the quorum.
-const VOTERS_ADVISED: usize = 3;
+const VOTERS_RECOMMENDED: usize = 3;
 
 pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
     let mut checks = vec![replicas(status), tls(status, uses_tls), webhook(status)];
@@ -16,9 +16,9 @@ pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
     // An alarm replaces a passed check of the same subject. Otherwise the list would say both that
     // the subject is fine and that it is not.
     for alarm in &status.alarms {
-        let raised = alarm_check(subject(alarm), alarm);
-        checks.retain(|check| check.name != raised.name || check.result != super::Outcome::Passed);
-        checks.push(raised);
+        let firing = alarm_check(subject(alarm), alarm);
+        checks.retain(|check| check.name != firing.name || check.result != super::Outcome::Passed);
+        checks.push(firing);
     }
 
     checks.sort_by_key(|check| check.name);
@@ -72,16 +72,16 @@ fn replicas(status: &StatusResponse) -> Check {
         .iter()
         .filter(|replica| replica.reachable)
         .count();
-    let found = format!("{reachable} of {} replicas answer", status.replicas.len());
+    let summary = format!("{reachable} of {} replicas answer", status.replicas.len());
 
     if !status.has_quorum || reachable < status.replicas.len() {
         Check::failed(
             "replicas",
-            found,
+            summary,
             "To see which are missing: trimtab cluster status",
         )
-    } else if voters < VOTERS_ADVISED {
-        let message = format!("{found}, but the loss of one would stop all changes");
+    } else if voters < VOTERS_RECOMMENDED {
+        let message = format!("{summary}, but the loss of one would stop all changes");
         Check::warning(
             "replicas",
             message,
@@ -90,7 +90,7 @@ fn replicas(status: &StatusResponse) -> Check {
     } else {
         Check::passed(
             "replicas",
-            format!("{found}, and replica {} leads", status.leader_id),
+            format!("{summary}, and replica {} leads", status.leader_id),
         )
     }
 }

@@ -15,10 +15,10 @@ use crate::error::CliError;
 use crate::output::format::format_rate;
 
 /// The maximum number of alarms that are listed. `trimtab status` shows the others.
-const ALARMS_SHOWN: usize = 10;
+const ALARMS_SHOWN_MAX: usize = 10;
 
 /// With fewer ready instances in a release, one faulty machine looks like a bad release.
-const READY_INSTANCES_ADVISED: u32 = 3;
+const READY_INSTANCES_RECOMMENDED: u32 = 3;
 
 /// What is known about the metrics of the instances.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) enum Metrics {
     /// No instance names a metrics endpoint.
     None,
     /// The role of this client may not make a replica read the metrics.
-    NotPermitted,
+    PermissionDenied,
     Unreadable(String),
     Found(InspectMetricsResponse),
 }
@@ -55,8 +55,8 @@ pub(super) async fn inspect(
 
     match admin.inspect_metrics(request).await {
         Ok(found) => Ok(Metrics::Found(found)),
-        Err(Error::PermissionDenied(_)) => Ok(Metrics::NotPermitted),
-        Err(error @ Error::Refused(_)) => Ok(Metrics::Unreadable(error.to_string())),
+        Err(Error::PermissionDenied(_)) => Ok(Metrics::PermissionDenied),
+        Err(error @ Error::Rejected(_)) => Ok(Metrics::Unreadable(error.to_string())),
         Err(error) => Err(error.into()),
     }
 }
@@ -95,7 +95,7 @@ pub(super) async fn other_releases(
                 let message = format!("those of {} can be read at {}", found.group, found.endpoint);
                 checks.push(Check::passed("metrics", message));
             }
-            unread => checks.extend(metrics_checks(&unread)),
+            unavailable => checks.extend(metrics_checks(&unavailable)),
         }
     }
     Ok(checks)
@@ -150,7 +150,7 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
     let service = &status.service;
     let policy = status.route.as_ref().and_then(|route| route.policy);
     let is_forbidden = policy.is_some_and(|policy| policy.fallback() == FallbackPolicy::None);
-    let is_broken = |link: &str| {
+    let is_unavailable = |link: &str| {
         let mut alarms = status.alarms.iter();
         alarms.any(|alarm| alarm.kind() == AlarmKind::FailoverUnavailable && alarm.group == link)
     };
@@ -158,7 +158,7 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
     status
         .groups
         .iter()
-        .filter(|group| group.state() == GroupState::Remote && !is_broken(&group.name))
+        .filter(|group| group.state() == GroupState::Remote && !is_unavailable(&group.name))
         .map(|link| {
             if is_forbidden {
                 Check::warning(
@@ -184,7 +184,7 @@ pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
         .iter()
         .flat_map(|service| &service.alarms)
         .filter(|alarm| !alarm.service.is_empty())
-        .take(ALARMS_SHOWN)
+        .take(ALARMS_SHOWN_MAX)
         .map(|alarm| {
             let check = registry::alarm_check("alarms", alarm);
             Check {
@@ -221,7 +221,7 @@ fn instances(status: &DescribeResponse) -> Check {
             message,
             format!("To see why: trimtab status {service}"),
         )
-    } else if weighted().any(|group| group.ready < READY_INSTANCES_ADVISED) {
+    } else if weighted().any(|group| group.ready < READY_INSTANCES_RECOMMENDED) {
         let advice =
             "Run three of each release. With fewer, a faulty machine looks like a bad release";
         Check::warning("instances", found, advice)
@@ -317,7 +317,7 @@ fn caller_kinds(status: &DescribeResponse) -> String {
 fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
     let service = &status.service;
     let totals = status.totals.unwrap_or_default();
-    let silent: BTreeSet<&str> = status
+    let non_reporting: BTreeSet<&str> = status
         .third_party_callers
         .iter()
         .filter(|caller| {
@@ -327,7 +327,7 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
         })
         .map(|caller| caller.kind.as_str())
         .collect();
-    let silent = silent.into_iter().collect::<Vec<_>>().join(" and ");
+    let non_reporting = non_reporting.into_iter().collect::<Vec<_>>().join(" and ");
 
     if totals.requests > 0 && !totals.is_scraped {
         Check::passed(
@@ -337,7 +337,7 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
                 format_rate(super::forecast::rate(status))
             ),
         )
-    } else if silent.is_empty() {
+    } else if non_reporting.is_empty() {
         let message = format!("no call to {service} was reported in the last 10 seconds");
         Check::warning(
             "reports",
@@ -346,13 +346,15 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
         )
     } else if matches!(metrics, Metrics::None) {
         let message = format!(
-            "{silent} callers report nothing, so a rollout of {service} would see no calls"
+            "{non_reporting} callers report nothing, so a rollout of {service} would see no calls"
         );
         Check::failed("reports", message, "Start the instances with --metrics")
     } else {
         Check::passed(
             "reports",
-            format!("{silent} callers report nothing, so a rollout reads the metrics instead"),
+            format!(
+                "{non_reporting} callers report nothing, so a rollout reads the metrics instead"
+            ),
         )
     }
 }
@@ -365,7 +367,7 @@ fn metrics_checks(metrics: &Metrics) -> Vec<Check> {
             "no instance has any, so CPU time and memory are not compared",
             "Start the instances with --metrics",
         ),
-        Metrics::NotPermitted => Check::warning(
+        Metrics::PermissionDenied => Check::warning(
             "metrics",
             "they were not read",
             "That needs the certificate of an operator, or of a deployer of this service",

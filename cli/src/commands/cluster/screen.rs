@@ -4,10 +4,10 @@ use trimtab_proto::v1::{ReplicaRole, ReplicaStatus, StatusResponse};
 
 use crate::output::alarm;
 use crate::output::format::{format_age, format_count, format_duration, format_size};
-use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table};
+use crate::output::table::{BAD, Cell, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table};
 
 /// A larger lag is coloured. A smaller lag is normal, because some entries are always on their way.
-const LAG_NOTICE: u64 = 100;
+const LAG_WARNING_THRESHOLD: u64 = 100;
 
 pub(super) fn text(status: &StatusResponse) -> String {
     let leader = match status.leader_id {
@@ -25,7 +25,7 @@ pub(super) fn text(status: &StatusResponse) -> String {
         alarm::list(&status.alarms),
         summary(&status.replicas),
         data(&status.replicas),
-        holdings(&status.replicas)
+        load_table(&status.replicas)
     )
 }
 
@@ -44,17 +44,17 @@ fn summary(replicas: &[ReplicaStatus]) -> String {
             row.extend([
                 replica.term.to_string().into(),
                 match replica.lag {
-                    lag if lag > LAG_NOTICE => Cell::styled(format_count(lag), NOTICE),
+                    lag if lag > LAG_WARNING_THRESHOLD => Cell::styled(format_count(lag), NOTICE),
                     lag => format_count(lag).into(),
                 },
                 replica
                     .uptime()
-                    .map_or(NOTHING.to_owned(), format_duration)
+                    .map_or(PLACEHOLDER.to_owned(), format_duration)
                     .into(),
                 replica.version.clone().into(),
             ]);
         }
-        table.row_of(row);
+        table.row_from_vec(row);
     }
     table.fit(1, 12);
     table.render()
@@ -97,14 +97,14 @@ fn data(replicas: &[ReplicaStatus]) -> String {
             replica.snapshot_index.to_string().into(),
             format_age(replica.snapshot_time()).into(),
             format_size(replica.data_bytes).into(),
-            free.unwrap_or(NOTHING.to_owned()).into(),
+            free.unwrap_or(PLACEHOLDER.to_owned()).into(),
         ]);
     }
     table.render()
 }
 
 /// The data and the connections of each replica.
-fn holdings(replicas: &[ReplicaStatus]) -> String {
+fn load_table(replicas: &[ReplicaStatus]) -> String {
     let mut table = Table::new(&[
         ">ID",
         ">SERVICES",

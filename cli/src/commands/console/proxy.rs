@@ -15,7 +15,7 @@ use serde_json::Value;
 use subtle::ConstantTimeEq as _;
 use tonic::Status;
 use tower::ServiceExt as _;
-use trimtab_client::registry::{DEFAULT_DEADLINE, ReplicaChannel, Replicas, Retry};
+use trimtab_client::registry::{DEFAULT_TIMEOUT, ReplicaChannel, Replicas, Retry};
 use trimtab_proto::STALE_HEADER;
 use trimtab_server::api::http::same_origin::{check_host, check_origin};
 
@@ -104,7 +104,7 @@ impl Proxy {
         let (retry, deadline) = if head.method == Method::POST {
             (Retry::OnlyIfNotSent, CHANGE_DEADLINE)
         } else {
-            (Retry::ReadOnly, DEFAULT_DEADLINE)
+            (Retry::ReadOnly, DEFAULT_TIMEOUT)
         };
         let attempt = |channel| send(channel, &head, body.clone());
         let sent = self.replicas.open("the request", retry, deadline, attempt);

@@ -15,11 +15,11 @@ use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 
 use super::catalog::RELEASE_HEADER;
-use super::requests::{EndedRequest, wall_clock};
+use super::requests::{RequestRecord, wall_clock};
 use super::stdin::PipedLines;
 use crate::args::{GlobalArgs, positive_duration};
 use crate::error::CliError;
-use crate::signals::asked_to_stop;
+use crate::signals::shutdown_requested;
 
 pub(super) const EXAMPLES: &str = "\
 Calls trimtab.demo.v1.Catalog with the client crate, and prints a line of JSON for each call. It
@@ -63,13 +63,13 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
     let mut stdin = PipedLines::from_stdin();
     let client = global.client(&args.name)?;
     let catalog = CatalogClient::new(client.service(&args.service).connect().await?);
-    let mut stopped = std::pin::pin!(asked_to_stop()?);
+    let mut stopped = std::pin::pin!(shutdown_requested()?);
 
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
     let started = Instant::now();
     let mut bursts = interval(BURST_INTERVAL.max(Duration::from_secs(1) / args.rate));
     bursts.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut begun = 0_u64;
+    let mut sent = 0_u64;
 
     loop {
         tokio::select! {
@@ -82,12 +82,12 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
         }
 
         let due = (started.elapsed().as_secs_f64() * f64::from(args.rate)) as u64;
-        while begun < due {
+        while sent < due {
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 break;
             };
-            let call = call(catalog.clone(), begun, args.deadline);
-            begun += 1;
+            let call = call(catalog.clone(), sent, args.deadline);
+            sent += 1;
             tokio::spawn(async move {
                 call.await;
                 drop(permit);
@@ -104,8 +104,8 @@ async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Durat
     let started_at = wall_clock();
     let started = Instant::now();
     let response = catalog.get_item(GetItemRequest { item_id: number });
-    let answer = match timeout(deadline, response).await {
-        Ok(answer) => answer,
+    let result = match timeout(deadline, response).await {
+        Ok(result) => result,
         Err(_) => Err(Status::deadline_exceeded("no response in time")),
     };
 
@@ -113,15 +113,15 @@ async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Durat
         let release = metadata.get(RELEASE_HEADER)?.to_str().ok()?;
         Some(release.to_owned())
     };
-    let (release, error) = match &answer {
-        Ok(answer) => (release_in(answer.metadata()), None),
+    let (release, error) = match &result {
+        Ok(result) => (release_in(result.metadata()), None),
         Err(status) => {
             let error = format!("{:?}: {}", status.code(), status.message());
             (release_in(status.metadata()), Some(error))
         }
     };
 
-    let call = EndedRequest {
+    let call = RequestRecord {
         number,
         started_at,
         seconds: started.elapsed().as_secs_f64(),

@@ -28,7 +28,7 @@ const INSTANCE_HEADER: &str = "demo-instance";
 
 /// How an instance handles its calls.
 #[derive(Debug, Clone, Copy, Args)]
-pub(super) struct Handling {
+pub(super) struct HandlerOptions {
     /// How long each call takes
     #[arg(long, default_value = "1ms", value_parser = duration)]
     latency: Duration,
@@ -47,7 +47,7 @@ pub(super) struct Handling {
 pub(super) struct Instance {
     group: String,
     id: String,
-    handling: Handling,
+    handling: HandlerOptions,
     faults: watch::Receiver<Faults>,
     requests: AtomicU64,
     /// With `--serial`, each call holds this lock while its latency passes.
@@ -61,7 +61,7 @@ impl Instance {
     pub(super) fn new(
         group: &str,
         id: &str,
-        handling: Handling,
+        handling: HandlerOptions,
         faults: watch::Receiver<Faults>,
         dependency: Option<CatalogClient<Balancer>>,
     ) -> Result<Self, CliError> {
@@ -126,12 +126,12 @@ impl Instance {
         } else {
             None
         };
-        sleep(faults.slowed(self.handling.latency)).await;
+        sleep(faults.scale_latency(self.handling.latency)).await;
         drop(worker);
 
         if let Some(mut dependency) = self.dependency.clone() {
-            let answer = dependency.get_item(GetItemRequest::default()).await;
-            answer.map_err(|_| Status::internal("a dependency has failed"))?;
+            let response = dependency.get_item(GetItemRequest::default()).await;
+            response.map_err(|_| Status::internal("a dependency has failed"))?;
         }
 
         let number = if self.handling.random {

@@ -4,11 +4,11 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Parser};
-use trimtab_admin::percent::{Percent, WHOLE};
+use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
 
-/// The distance between the points of two consecutive calls, on a circle of `WHOLE` points. The
-/// stride has no common divisor with `WHOLE`, so `WHOLE` calls hit each point once. It is near
-/// `WHOLE` divided by the golden ratio, so even a few calls are spread evenly.
+/// The distance between the points of two consecutive calls, on a circle of `TOTAL_BASIS_POINTS` points. The
+/// stride has no common divisor with `TOTAL_BASIS_POINTS`, so `TOTAL_BASIS_POINTS` calls hit each point once. It is near
+/// `TOTAL_BASIS_POINTS` divided by the golden ratio, so even a few calls are spread evenly.
 const STRIDE: u64 = 6_181;
 
 /// The largest factor that `--slow` accepts.
@@ -58,7 +58,7 @@ impl Faults {
     /// Returns the fault of a call, if it has one. Calls are numbered from 0. In a run of
     /// consecutive numbers, each fault occurs with about its configured share.
     pub(super) fn for_request(&self, number: u64) -> Option<Fault> {
-        let whole = u64::from(WHOLE);
+        let whole = u64::from(TOTAL_BASIS_POINTS);
         // Without the `+ 1`, the first call would have point 0, and would get a fault however small
         // the share of that fault is.
         let point = (number % whole + 1) * STRIDE % whole;
@@ -81,7 +81,7 @@ impl Faults {
     }
 
     /// The time of a call that takes `latency` without faults.
-    pub(super) fn slowed(&self, latency: Duration) -> Duration {
+    pub(super) fn scale_latency(&self, latency: Duration) -> Duration {
         Duration::try_from_secs_f64(latency.as_secs_f64() * self.slow).unwrap_or(Duration::MAX)
     }
 }
@@ -121,7 +121,7 @@ mod tests {
     fn empty_line_means_no_faults() {
         let (faults, latency) = ("".parse::<Faults>().unwrap(), Duration::from_secs(2));
         assert!((0..10_000).all(|number| faults.for_request(number).is_none()));
-        assert_eq!(faults.slowed(latency), latency);
+        assert_eq!(faults.scale_latency(latency), latency);
     }
 
     #[test]

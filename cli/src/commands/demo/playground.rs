@@ -30,7 +30,7 @@ struct Playground {
 
 /// Starts a registry, a shop and its callers, and prints commands to try on them. Then shows the
 /// calls to the catalog until the caller drops this future.
-pub(super) async fn stay(
+pub(super) async fn run(
     requests_per_second: u32,
     processes: &mut Processes,
     output: Output,
@@ -58,8 +58,8 @@ pub(super) async fn stay(
         .await?;
     drop(screen);
 
-    let program = std::env::current_exe()?;
-    let directory = program.parent().unwrap_or(&program);
+    let binary = std::env::current_exe()?;
+    let directory = binary.parent().unwrap_or(&binary);
     let playground = Playground {
         service: CATALOG,
         console,

@@ -41,7 +41,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// The number of log lines that are quoted if a process fails.
-const QUOTED_LINES: usize = 3;
+const LOG_TAIL_LINES: usize = 3;
 
 /// A running program. The program is killed when this value is dropped. The demo holds the
 /// program's stdin, so the program sees the end of its input if the demo dies.
@@ -82,7 +82,7 @@ pub(super) struct Processes {
 }
 
 /// Returns a command that runs this program with other arguments.
-fn this_program<S: AsRef<str>>(arguments: &[S]) -> Result<Command, CliError> {
+fn self_command<S: AsRef<str>>(arguments: &[S]) -> Result<Command, CliError> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(arguments.iter().map(AsRef::as_ref));
     Ok(command)
@@ -148,7 +148,7 @@ impl Process {
     }
 
     /// Returns the exit status, or `None` if the process has not ended within `limit`.
-    async fn ended(&mut self, limit: Duration) -> Option<ExitStatus> {
+    async fn wait_for_exit(&mut self, limit: Duration) -> Option<ExitStatus> {
         match timeout(limit, self.child.wait()).await {
             Ok(Ok(status)) => Some(status),
             Ok(Err(_)) | Err(_) => None,
@@ -156,11 +156,14 @@ impl Process {
     }
 
     /// Creates an error that quotes the end of the process's log.
-    pub(super) fn error(&self, what: &str) -> CliError {
-        let mut error = CliError::new(ErrorReason::Failed, format!("{} {what}", self.name));
+    pub(super) fn error(&self, message: &str) -> CliError {
+        let mut error = CliError::new(ErrorReason::Failed, format!("{} {message}", self.name));
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty()).collect();
-        for line in lines.iter().skip(lines.len().saturating_sub(QUOTED_LINES)) {
+        for line in lines
+            .iter()
+            .skip(lines.len().saturating_sub(LOG_TAIL_LINES))
+        {
             error = error.hint(format!("its log says: {line}"));
         }
         error
@@ -213,7 +216,7 @@ impl Processes {
             let issued = cert::issue(authority, role, &hosts, CERTIFICATE_LIFETIME)?;
             issued
                 .write(&directory)
-                .map_err(cert::not_written(&directory))?;
+                .map_err(cert::write_error(&directory))?;
         }
         Ok(Some(directory))
     }
@@ -272,7 +275,7 @@ impl Processes {
 
             arguments.extend(self.tls_flag(&Role::Replica(Some(id)))?);
             let name = format!("replica-{id}");
-            let process = Process::start(&name, this_program(&arguments)?, self.directory())?;
+            let process = Process::start(&name, self_command(&arguments)?, self.directory())?;
             self.replicas.push(Replica {
                 id,
                 address: address.clone(),
@@ -314,7 +317,7 @@ impl Processes {
         flags: &[&str],
     ) -> Result<(), CliError> {
         let mut command =
-            this_program(&["demo", "server", service, group, group, "--latency=5ms"])?;
+            self_command(&["demo", "server", service, group, group, "--latency=5ms"])?;
         command.args(flags).args([
             "--endpoints",
             &self.endpoints(),
@@ -344,7 +347,7 @@ impl Processes {
             let name = format!("{service}-caller-{number}");
             let endpoints = self.endpoints();
             let caller = ["demo", "caller", service, "--name", &name, "--rate", &rate];
-            let mut command = this_program(&caller)?;
+            let mut command = self_command(&caller)?;
             command.args(["--endpoints", &endpoints]);
             command.args(self.tls_flag(&Role::Service("visitors".into()))?);
             self.start_caller(&name, command, requests).await?;
@@ -382,7 +385,7 @@ impl Processes {
             caller.process.stdin = None;
         }
         for caller in &mut self.callers {
-            let status = caller.process.ended(FINISH_TIMEOUT).await;
+            let status = caller.process.wait_for_exit(FINISH_TIMEOUT).await;
             if !status.is_some_and(|status| status.success()) {
                 return Err(caller.process.error("did not end its calls"));
             }
@@ -393,7 +396,7 @@ impl Processes {
     }
 
     /// Ends all processes, and removes the directory.
-    pub(super) async fn clear(self) -> Result<(), CliError> {
+    pub(super) async fn shutdown(self) -> Result<(), CliError> {
         let callers = self.callers.into_iter().map(|caller| caller.process);
         let servers = self.servers;
         let replicas = self.replicas.into_iter().map(|replica| replica.process);

@@ -12,7 +12,7 @@ const REASONS_MAX: usize = 5;
 
 /// One call, as callers print it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct EndedRequest {
+pub(super) struct RequestRecord {
     /// The number of calls that the same caller began before this call.
     pub(super) number: u64,
     /// The start of the call, in seconds since 1970.
@@ -25,7 +25,7 @@ pub(super) struct EndedRequest {
 
 /// The calls that one release answered.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub(super) struct Tally {
+pub(super) struct ReleaseStats {
     pub(super) requests: u64,
     /// The number of calls that were answered with an error.
     pub(super) errors: u64,
@@ -36,7 +36,7 @@ pub(super) struct Tally {
 /// The counts of the calls that have ended.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Requests {
-    pub(super) releases: BTreeMap<String, Tally>,
+    pub(super) releases: BTreeMap<String, ReleaseStats>,
     /// Calls that no release answered.
     pub(super) lost: u64,
     /// The reasons of the first lost calls.
@@ -57,34 +57,34 @@ pub(super) fn wall_clock() -> f64 {
 }
 
 impl Requests {
-    fn add(&mut self, call: &EndedRequest) {
-        let Some(release) = &call.release else {
+    fn add(&mut self, record: &RequestRecord) {
+        let Some(release) = &record.release else {
             self.lost += 1;
             if self.reasons.len() < REASONS_MAX {
-                self.reasons.extend(call.error.clone());
+                self.reasons.extend(record.error.clone());
             }
             return;
         };
-        let tally = self.releases.entry(release.clone()).or_default();
-        tally.requests += 1;
-        tally.errors += u64::from(call.error.is_some());
-        tally.seconds += call.seconds;
+        let stats = self.releases.entry(release.clone()).or_default();
+        stats.requests += 1;
+        stats.errors += u64::from(record.error.is_some());
+        stats.seconds += record.seconds;
     }
 
     pub(super) fn total(&self) -> u64 {
-        let answered = self.releases.values().map(|tally| tally.requests);
-        answered.sum::<u64>() + self.lost
+        let served = self.releases.values().map(|stats| stats.requests);
+        served.sum::<u64>() + self.lost
     }
 
     pub(super) fn failed(&self) -> u64 {
         self.releases
             .values()
-            .map(|tally| tally.errors)
+            .map(|stats| stats.errors)
             .sum::<u64>()
             + self.lost
     }
 
-    pub(super) fn answered_by(&self, release: &str) -> Tally {
+    pub(super) fn served_by(&self, release: &str) -> ReleaseStats {
         self.releases.get(release).copied().unwrap_or_default()
     }
 }
@@ -92,8 +92,8 @@ impl Requests {
 impl SharedRequests {
     /// Counts the call in a line that a caller has printed. A line that is not a call is ignored.
     pub(super) fn add(&self, line: &str) {
-        if let Ok(call) = serde_json::from_str(line) {
-            self.requests.lock().add(&call);
+        if let Ok(record) = serde_json::from_str(line) {
+            self.requests.lock().add(&record);
         }
     }
 

@@ -13,8 +13,8 @@ use tokio::time::{Instant, interval};
 
 use super::requests::{Requests, SharedRequests};
 use crate::output::format::format_count;
-use crate::output::live::Live;
-use crate::output::table::{BAD, FAINT, GOOD, wrapped};
+use crate::output::live::LiveRegion;
+use crate::output::table::{BAD, DIM, GOOD, wrapped};
 
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -22,7 +22,7 @@ const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 const WINDOW: usize = 5;
 
 /// The width of the bar for all calls, in columns. A line must fit in 80 columns.
-const BAR: usize = 20;
+const BAR_WIDTH: usize = 20;
 
 const HEADLINE: Style = AnsiColor::Cyan.on_default().bold();
 
@@ -38,7 +38,7 @@ struct Shared {
     requests: SharedRequests,
     /// The time and the counts of the calls at each of the last drawings, oldest first.
     recent: VecDeque<(Instant, Requests)>,
-    live: Live,
+    live: LiveRegion,
     started: Instant,
 }
 
@@ -47,7 +47,7 @@ impl Screen {
         let shared = Arc::new(Mutex::new(Shared {
             requests,
             recent: VecDeque::new(),
-            live: Live::default(),
+            live: LiveRegion::default(),
             started: Instant::now(),
         }));
 
@@ -69,7 +69,7 @@ impl Screen {
         self.shared.lock().print(text, HEADLINE);
     }
 
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn log(&self, text: &str) {
         // A URL has no spaces, so it stays on one line.
         let lines = anstream::adapter::strip_str(&wrapped(" ", Style::new(), text)).to_string();
         for line in lines.lines() {
@@ -95,7 +95,7 @@ impl Shared {
         let mut stderr = anstream::stderr().lock();
         let _ = writeln!(
             stderr,
-            "{FAINT}{seconds:>5.1} s{FAINT:#}  {style}{text}{style:#}"
+            "{DIM}{seconds:>5.1} s{DIM:#}  {style}{text}{style:#}"
         );
     }
 
@@ -136,13 +136,13 @@ fn live_lines(before: &Requests, after: &Requests, seconds: f64) -> String {
         errors => format!("{BAD}{} failed{BAD:#}", format_count(errors)),
     };
 
-    let line = |(release, now): (&String, &super::requests::Tally)| {
-        let then = before.answered_by(release);
+    let line = |(release, now): (&String, &super::requests::ReleaseStats)| {
+        let then = before.served_by(release);
         let requests = now.requests - then.requests;
         let errors = now.errors - then.errors;
 
         let share = requests as f64 / total;
-        let bar = "█".repeat((share * BAR as f64).round() as usize);
+        let bar = "█".repeat((share * BAR_WIDTH as f64).round() as usize);
         let style = if errors == 0 { GOOD } else { BAD };
         let latency = (now.seconds - then.seconds) * 1_000.0 / requests.max(1) as f64;
         format!(

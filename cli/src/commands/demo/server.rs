@@ -13,12 +13,12 @@ use tonic::transport::server::TcpIncoming;
 use trimtab_client::Client;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 
-use super::catalog::{Handling, Instance};
+use super::catalog::{HandlerOptions, Instance};
 use super::faults::Faults;
 use super::stdin::PipedLines;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
-use crate::signals::asked_to_stop;
+use crate::signals::shutdown_requested;
 
 pub(super) const EXAMPLES: &str = "\
 Serves trimtab.demo.v1.Catalog over gRPC, and / over HTTP. It drains and ends after Ctrl-C, or when
@@ -69,14 +69,14 @@ pub(super) struct ServerArgs {
     no_register: bool,
 
     #[command(flatten)]
-    handling: Handling,
+    handling: HandlerOptions,
 
     #[command(flatten)]
     faults: Faults,
 }
 
 pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let mut stopped = std::pin::pin!(asked_to_stop()?);
+    let mut stopped = std::pin::pin!(shutdown_requested()?);
     let mut stdin = PipedLines::from_stdin();
 
     let mut builder = Client::builder()
@@ -123,8 +123,8 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
 
     loop {
         tokio::select! {
-            ended = instances.join_next() => match ended {
-                Some(ended) => ended.map_err(failed)??,
+            result = instances.join_next() => match result {
+                Some(result) => result.map_err(failed)??,
                 None => return Ok(()),
             },
             () = &mut stopped, if !stopping.is_cancelled() => stopping.cancel(),
@@ -188,8 +188,8 @@ async fn serve_unregistered(
         .accept_http1(true)
         .add_routes(instance.into_routes())
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
-    let ended = stopping.run_until_cancelled(server).await;
-    ended.unwrap_or(Ok(())).map_err(failed)
+    let result = stopping.run_until_cancelled(server).await;
+    result.unwrap_or(Ok(())).map_err(failed)
 }
 
 fn failed(error: impl std::fmt::Display) -> CliError {

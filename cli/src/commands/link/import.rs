@@ -15,7 +15,7 @@ use trimtab_proto::{link, metrics_endpoint, pod_metadata};
 use trimtab_registry::destination::Level;
 use trimtab_registry::name::ID_BYTES_MAX;
 
-use super::{InstanceSet, Link, RETRY_AFTER, release};
+use super::{InstanceSet, Link, RETRY_BACKOFF, release};
 use crate::actor;
 
 /// The other registry counts as unreachable after this time.
@@ -29,7 +29,7 @@ const ABSENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit of the wait for local callers to stop using removed instances. A local caller
 /// that hangs must not delay a teardown in the other region for long. Within this time, another
 /// copy of the link can still take over.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(20);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum number of changes that wait for local callers. Each of them holds a stream open, so
 /// at this limit the link reads no further change.
@@ -37,7 +37,7 @@ const UNCONFIRMED_MAX: usize = 32;
 
 /// The metadata keys that are not imported, because they describe the machines and the workloads of
 /// the other region.
-const NOT_IMPORTED: [&str; 4] = [
+const EXCLUDED_METADATA_KEYS: [&str; 4] = [
     metrics_endpoint::KEY,
     pod_metadata::TEMPLATE_KEY,
     pod_metadata::PROBLEM_KEY,
@@ -45,23 +45,23 @@ const NOT_IMPORTED: [&str; 4] = [
 ];
 
 /// Imports a service, and starts again after each error. Never returns.
-pub(super) async fn follow(link: &Link, service: &str, here: &AdminClient, there: &AdminClient) {
-    let there = there.clone().with_deadline(DEADLINE);
+pub(super) async fn run(link: &Link, service: &str, local: &AdminClient, remote: &AdminClient) {
+    let remote = remote.clone().with_timeout(DEADLINE);
     loop {
-        let Err(error) = watch(link, service, here, &there).await;
+        let Err(error) = watch(link, service, local, &remote).await;
         link.set_problem(service, Some(error.to_string()));
-        sleep(RETRY_AFTER).await;
+        sleep(RETRY_BACKOFF).await;
     }
 }
 
 async fn watch(
     link: &Link,
     service: &str,
-    here: &AdminClient,
-    there: &AdminClient,
+    local: &AdminClient,
+    remote: &AdminClient,
 ) -> Result<std::convert::Infallible, Error> {
     let name = format!("{} on {}", link.name, actor::host().unwrap_or_default());
-    let mut watch = there.watch(service, &name).into_link();
+    let mut watch = remote.watch(service, &name).into_link();
     let mut is_absent = false;
     // Imports go on while earlier changes wait for a local caller. Otherwise one slow caller would
     // leave all others with the addresses of stopped instances.
@@ -85,7 +85,7 @@ async fn watch(
             Err(_still_absent) => InstanceSet::default(),
             Ok(event) => match event? {
                 WatchEvent::View(view) => importable(&link.name, &view.view),
-                WatchEvent::Absent { .. } if link.has_instances_of(service) => {
+                WatchEvent::Absent { .. } if link.has_instances(service) => {
                     is_absent = true;
                     continue;
                 }
@@ -104,18 +104,18 @@ async fn watch(
         let removed = link.set_instances(service, &set);
         let revision = watch.revision();
         unconfirmed.push_back(async move {
-            wait_for_local_callers(link, service, &removed, here).await;
+            wait_for_local_callers(link, service, &removed, local).await;
             revision
         });
     }
 }
 
-/// Like [`until_unused`], but retries after errors, and gives up after [`FOLLOW_TIMEOUT`].
+/// Like [`wait_until_unused`], but retries after errors, and gives up after [`PROPAGATION_TIMEOUT`].
 async fn wait_for_local_callers(
     link: &Link,
     service: &str,
     removed: &[Instance],
-    here: &AdminClient,
+    local: &AdminClient,
 ) {
     // A change that removes no instance waits for no caller. The changes that a link in the
     // opposite direction makes are all of this kind, so two links never wait for each other.
@@ -124,12 +124,15 @@ async fn wait_for_local_callers(
     }
 
     // An error of the local registry does not show that its callers have followed.
-    let followed = async {
-        while until_unused(link, service, removed, here).await.is_err() {
-            sleep(RETRY_AFTER).await;
+    let propagation = async {
+        while wait_until_unused(link, service, removed, local)
+            .await
+            .is_err()
+        {
+            sleep(RETRY_BACKOFF).await;
         }
     };
-    if timeout(FOLLOW_TIMEOUT, followed).await.is_err() {
+    if timeout(PROPAGATION_TIMEOUT, propagation).await.is_err() {
         warn!(
             service,
             "local callers may still use instances that the other region has removed"
@@ -139,13 +142,13 @@ async fn wait_for_local_callers(
 
 /// Waits until no local caller uses the `removed` instances. This asks the local registry, because
 /// another copy of the link may be the one that writes.
-async fn until_unused(
+async fn wait_until_unused(
     link: &Link,
     service: &str,
     removed: &[Instance],
-    here: &AdminClient,
+    local: &AdminClient,
 ) -> Result<(), Error> {
-    let mut watch = here.watch(service, &link.name);
+    let mut watch = local.watch(service, &link.name);
     let revision = loop {
         let view = match watch.next().await? {
             WatchEvent::View(view) => view.view,
@@ -162,15 +165,15 @@ async fn until_unused(
         }
     };
 
-    let mut acks = here.acks(&[service.to_owned()], revision);
-    while let Some(answer) = acks.next().await? {
-        let links = answer
+    let mut acks = local.acks(&[service.to_owned()], revision);
+    while let Some(response) = acks.next().await? {
+        let links = response
             .laggards
             .iter()
             .filter(|caller| caller.profile.is_some_and(|profile| profile.is_link))
             .count();
         // If only links have not confirmed, the wait is over, because a link sends no calls.
-        if links > 0 && answer.confirmed as usize + links == answer.callers as usize {
+        if links > 0 && response.confirmed as usize + links == response.callers as usize {
             break;
         }
     }
@@ -191,7 +194,7 @@ fn importable(link: &str, view: &View) -> InstanceSet {
         let id: String = format!("{link}.{id}").chars().take(ID_BYTES_MAX).collect();
 
         let mut metadata = instance.metadata.clone();
-        metadata.retain(|key, _| !NOT_IMPORTED.contains(&key.as_str()));
+        metadata.retain(|key, _| !EXCLUDED_METADATA_KEYS.contains(&key.as_str()));
         SourceInstance {
             tls: !instance.tls_identity.is_empty(),
             namespace: link::NAMESPACE.to_owned(),
@@ -209,11 +212,11 @@ fn importable(link: &str, view: &View) -> InstanceSet {
 }
 
 impl Link {
-    fn has_instances_of(&self, service: &str) -> bool {
-        let wanted = self.wanted.borrow();
-        wanted
+    fn has_instances(&self, service: &str) -> bool {
+        let desired = self.desired.borrow();
+        desired
             .get(service)
-            .and_then(|wanted| wanted.instances.as_ref())
+            .and_then(|desired| desired.instances.as_ref())
             .is_some_and(|set| !set.is_empty())
     }
 
@@ -221,16 +224,16 @@ impl Link {
     fn set_instances(&self, service: &str, set: &InstanceSet) -> Vec<Instance> {
         self.set_problem(service, None);
         let mut before = None;
-        self.wanted
+        self.desired
             .send_if_modified(|services| match services.get_mut(service) {
-                Some(wanted) if wanted.instances.as_ref() != Some(set) => {
-                    before = wanted.instances.replace(Arc::clone(set));
+                Some(desired) if desired.instances.as_ref() != Some(set) => {
+                    before = desired.instances.replace(Arc::clone(set));
                     true
                 }
                 _ => false,
             });
 
-        let stays = |old: &Instance| {
+        let is_retained = |old: &Instance| {
             set.iter()
                 .flat_map(|new| &new.instance)
                 .any(|new| is_same(old, new))
@@ -239,13 +242,16 @@ impl Link {
             .iter()
             .flat_map(|set| set.iter())
             .flat_map(|old| &old.instance);
-        old_instances.filter(|old| !stays(old)).cloned().collect()
+        old_instances
+            .filter(|old| !is_retained(old))
+            .cloned()
+            .collect()
     }
 
     fn set_problem(&self, service: &str, problem: Option<String>) {
-        self.wanted
+        self.desired
             .send_if_modified(|services| match services.get_mut(service) {
-                Some(wanted) if wanted.problem.is_some() != problem.is_some() => {
+                Some(desired) if desired.problem.is_some() != problem.is_some() => {
                     match &problem {
                         Some(problem) => warn!(
                             service,
@@ -253,7 +259,7 @@ impl Link {
                         ),
                         None => info!(service, "the link works again"),
                     }
-                    wanted.problem = problem;
+                    desired.problem = problem;
                     true
                 }
                 _ => false,

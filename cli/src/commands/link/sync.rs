@@ -15,7 +15,7 @@ use trimtab_proto::v1::sync_request::Request;
 use trimtab_proto::v1::sync_response::Response;
 use trimtab_proto::v1::{ServiceInstances, SourceServices, SyncHeartbeat, SyncOpen};
 
-use super::{InstanceSet, Link, Wanted};
+use super::{DesiredImport, InstanceSet, Link};
 use crate::actor;
 use crate::args::GlobalArgs;
 use crate::error::CliError;
@@ -27,7 +27,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often all instances are written again, even if they have not changed. An operator can allow
 /// the link at any time, and the registry can lose its instances.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The maximum length of the problem in a heartbeat. The registry accepts 512 bytes, and a
 /// character has at most 4 bytes.
@@ -44,12 +44,12 @@ struct WriteOutcome {
     /// The number of instances that were sent.
     instances: usize,
     /// The reason for the first instance that the registry refused.
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
 /// Writes the wanted instances, and reconnects after each error. Returns only if the registry
 /// refuses the certificate of a link that has never connected.
-pub(super) async fn keep_writing(
+pub(super) async fn run_writer(
     link: &Link,
     mut replicas: Replicas,
     global: &GlobalArgs,
@@ -89,7 +89,7 @@ pub(super) async fn keep_writing(
 }
 
 fn log_import(service: &str, outcome: &WriteOutcome) {
-    match (outcome.instances, outcome.refusal.as_deref()) {
+    match (outcome.instances, outcome.rejection.as_deref()) {
         (_, Some(reason)) => warn!(service, reason, "the local registry refuses instances"),
         (0, None) => warn!(
             service,
@@ -110,35 +110,35 @@ impl Stream {
         let sync = SyncStream::open(channel, open, Vec::new()).await?;
         let mut stream = Stream { sync };
 
-        let first = heartbeat(&link.wanted.borrow());
-        stream.ask(Request::Heartbeat(first)).await?;
+        let first = heartbeat(&link.desired.borrow());
+        stream.request(Request::Heartbeat(first)).await?;
         Ok(tonic::Response::new(stream))
     }
 
     async fn write(mut self, link: &Link) -> Result<std::convert::Infallible, Status> {
-        let mut changes = link.wanted.subscribe();
-        let mut repeat_at = Instant::now();
+        let mut changes = link.desired.subscribe();
+        let mut resync_at = Instant::now();
         // The last result of each service that was logged.
         let mut logged = BTreeMap::<String, WriteOutcome>::new();
         let mut written = BTreeMap::<String, InstanceSet>::new();
 
         loop {
-            let wanted = changes.borrow_and_update().clone();
-            let heartbeat = heartbeat(&wanted);
+            let desired = changes.borrow_and_update().clone();
+            let heartbeat = heartbeat(&desired);
             let is_current = heartbeat.problem.is_empty();
-            let state = self.ask(Request::Heartbeat(heartbeat)).await?;
+            let state = self.request(Request::Heartbeat(heartbeat)).await?;
             let is_active = matches!(state, Response::State(state) if state.active);
 
             if is_active && is_current {
-                let is_repeat_due = Instant::now() >= repeat_at;
-                for (service, Wanted { instances, .. }) in &wanted {
+                let is_resync_due = Instant::now() >= resync_at;
+                for (service, DesiredImport { instances, .. }) in &desired {
                     let Some(set) = instances else {
                         continue;
                     };
                     let is_written = written
                         .get(service)
                         .is_some_and(|last| Arc::ptr_eq(last, set));
-                    if is_written && !is_repeat_due {
+                    if is_written && !is_resync_due {
                         continue;
                     }
 
@@ -150,13 +150,13 @@ impl Stream {
                     written.insert(service.clone(), Arc::clone(set));
                 }
 
-                if is_repeat_due {
+                if is_resync_due {
                     // This removes the services that the link has imported before its restart.
-                    self.ask(Request::Services(SourceServices {
-                        services: wanted.into_keys().collect(),
+                    self.request(Request::Services(SourceServices {
+                        services: desired.into_keys().collect(),
                     }))
                     .await?;
-                    repeat_at = Instant::now() + REPEAT_INTERVAL;
+                    resync_at = Instant::now() + RESYNC_INTERVAL;
                 }
             }
             // Wait for a change, or until the next heartbeat is due.
@@ -174,21 +174,21 @@ impl Stream {
             instances: set.to_vec(),
             known: None,
         };
-        let Response::Result(result) = self.ask(Request::Instances(request)).await? else {
+        let Response::Result(result) = self.request(Request::Instances(request)).await? else {
             return Err(Status::internal("the response fits no request"));
         };
 
-        let first_refused = result.rejected.into_iter().next();
+        let first_rejected = result.rejected.into_iter().next();
         Ok(WriteOutcome {
             instances: set.len(),
-            refusal: first_refused.map(|refused| refused.reason),
+            rejection: first_rejected.map(|rejected| rejected.reason),
         })
     }
 
-    async fn ask(&mut self, request: Request) -> Result<Response, Status> {
+    async fn request(&mut self, request: Request) -> Result<Response, Status> {
         self.sync.send(request);
 
-        let answer = async {
+        let receive = async {
             loop {
                 match self.sync.next().await? {
                     // A link restores no routes, so it has no use for `Known` and waits on.
@@ -197,16 +197,16 @@ impl Stream {
                 }
             }
         };
-        timeout(RESPONSE_TIMEOUT, answer)
+        timeout(RESPONSE_TIMEOUT, receive)
             .await
             .map_err(|_| Status::unavailable("the replica does not answer"))?
     }
 }
 
-fn heartbeat(wanted: &BTreeMap<String, Wanted>) -> SyncHeartbeat {
-    let problem = wanted.values().find_map(|wanted| {
-        let is_unknown = wanted.instances.is_none();
-        wanted
+fn heartbeat(desired: &BTreeMap<String, DesiredImport>) -> SyncHeartbeat {
+    let problem = desired.values().find_map(|desired| {
+        let is_unknown = desired.instances.is_none();
+        desired
             .problem
             .as_deref()
             .or(is_unknown.then_some("the other registry has not answered yet"))
@@ -215,7 +215,7 @@ fn heartbeat(wanted: &BTreeMap<String, Wanted>) -> SyncHeartbeat {
         problem: problem
             .unwrap_or_default()
             .chars()
-            .filter(|letter| !letter.is_control())
+            .filter(|character| !character.is_control())
             .take(PROBLEM_CHARS_MAX)
             .collect(),
         namespaces: [(NAMESPACE.to_owned(), String::new())].into(),

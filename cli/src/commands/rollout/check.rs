@@ -7,11 +7,11 @@ use clap::builder::NonEmptyStringValueParser;
 use tokio_util::task::AbortOnDropHandle;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::ChangeOptions;
-use trimtab_admin::rollout::{RolloutKey, Steering};
+use trimtab_admin::rollout::{RolloutKey, RolloutUpdate};
 use trimtab_client::Error;
 use trimtab_proto::v1::{Rollout, RolloutAction};
 
-use self::shell::{Ended, Outcome};
+use self::shell::{CheckResult, Outcome};
 use super::progress::Progress;
 use crate::error::{CliError, ErrorReason};
 use crate::output::rollout::{awaited_step, has_ended, release, service, share};
@@ -40,8 +40,8 @@ struct Run {
     step: u32,
     /// The name of the check in messages, such as "the check at 5%".
     name: String,
-    task: AbortOnDropHandle<Ended>,
-    ended: Option<Ended>,
+    task: AbortOnDropHandle<CheckResult>,
+    result: Option<CheckResult>,
 }
 
 // === impl CheckArgs ===
@@ -77,7 +77,7 @@ impl CheckRunner {
         progress: &mut Progress,
     ) -> Result<bool, CliError> {
         if !rollout.plan().pause_for_checks {
-            return Err(has_no_checks(rollout));
+            return Err(no_checks_error(rollout));
         }
 
         let awaited = awaited_step(rollout);
@@ -89,18 +89,18 @@ impl CheckRunner {
             return Ok(false);
         };
 
-        if run.ended.is_none() && run.task.is_finished() {
-            run.ended = Some((&mut run.task).await.map_err(std::io::Error::from)?);
+        if run.result.is_none() && run.task.is_finished() {
+            run.result = Some((&mut run.task).await.map_err(std::io::Error::from)?);
         }
 
         // Normally a result is reported only while the rollout waits for it. But a failure is
         // reported even if a person has continued the rollout since, so that the release is still
         // rolled back.
         let is_awaited = awaited == Some(run.step);
-        let must_report = |ended: &&Ended| {
-            is_awaited || (matches!(ended.outcome, Outcome::Failed(_)) && !has_ended(rollout))
+        let must_report = |result: &&CheckResult| {
+            is_awaited || (matches!(result.outcome, Outcome::Failed(_)) && !has_ended(rollout))
         };
-        let Some(ended) = run.ended.as_ref().filter(must_report) else {
+        let Some(result) = run.result.as_ref().filter(must_report) else {
             if !is_awaited {
                 self.run = None;
             }
@@ -108,7 +108,7 @@ impl CheckRunner {
         };
 
         let is_reported = run
-            .report(ended, &self.actor, admin, rollout, progress)
+            .report(result, &self.actor, admin, rollout, progress)
             .await?;
         if is_reported {
             self.run = None;
@@ -117,7 +117,7 @@ impl CheckRunner {
     }
 }
 
-fn has_no_checks(rollout: &Rollout) -> CliError {
+fn no_checks_error(rollout: &Rollout) -> CliError {
     let message = format!(
         "rollout {} was started without --check, so it does not pause for checks. It is unchanged",
         rollout.id
@@ -153,34 +153,34 @@ impl Run {
             step,
             name,
             task,
-            ended: None,
+            result: None,
         })
     }
 
     /// Resumes, pauses or aborts the rollout. Returns false if this must be tried again.
     async fn report(
         &self,
-        ended: &Ended,
+        result: &CheckResult,
         actor: &str,
         admin: &AdminClient,
         rollout: &Rollout,
         progress: &mut Progress,
     ) -> Result<bool, CliError> {
-        let (action, checked_step, what) = match &ended.outcome {
+        let (action, checked_step, description) = match &result.outcome {
             Outcome::Passed => (RolloutAction::Resume, Some(self.step), "passed".to_owned()),
             Outcome::Failed(status) => {
                 (RolloutAction::Abort, None, format!("failed with {status}"))
             }
             Outcome::Unknown(reason) => (RolloutAction::Pause, Some(self.step), reason.clone()),
         };
-        let reason = format!("{} {what}", self.name);
+        let reason = format!("{} {description}", self.name);
         progress.line(&reason)?;
 
-        let steering = Steering {
+        let request = RolloutUpdate {
             expected_id: Some(rollout.id),
             checked_step,
-            check_output: Some(ended.output.clone()),
-            ..Steering::new(service(rollout), action)
+            check_output: Some(result.output.clone()),
+            ..RolloutUpdate::new(service(rollout), action)
         };
         let options = ChangeOptions {
             actor: actor.to_owned(),
@@ -188,7 +188,7 @@ impl Run {
             ..ChangeOptions::default()
         };
 
-        let refusal = match admin.update_rollout(&steering, &options).await {
+        let rejection = match admin.update_rollout(&request, &options).await {
             Ok(_) => return Ok(true),
             // The control has no ready instance. A person must decide.
             Err(error @ Error::NotReady(_)) => error,
@@ -199,10 +199,10 @@ impl Run {
 
         // If the rollout has ended in the meantime, the refusal no longer matters.
         let current = admin.rollout(&RolloutKey::Id(rollout.id)).await;
-        if current.is_ok_and(|answer| has_ended(answer.rollout())) {
+        if current.is_ok_and(|response| has_ended(response.rollout())) {
             return Ok(true);
         }
         let hint = format!("{}, but the rollout is unchanged", options.reason);
-        Err(CliError::from(refusal).hint(hint))
+        Err(CliError::from(rejection).hint(hint))
     }
 }

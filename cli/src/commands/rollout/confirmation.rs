@@ -6,7 +6,7 @@ use trimtab_proto::v1::{Rollout, RolloutState};
 
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
-use crate::output::rollout::{has_ended, sentence};
+use crate::output::rollout::{description, has_ended};
 use crate::{replaced, wait};
 
 /// Waits until all callers use the last weights of the rollout. `since` is the start of the time
@@ -31,7 +31,7 @@ pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Res
         return replaced::check_routes(context, &services(rollout), rollout.route_revision).await;
     }
 
-    let admin = context.admin.clone().with_deadline(replaced::ASK_WITHIN);
+    let admin = context.admin.clone().with_timeout(replaced::CHECK_TIMEOUT);
     // If no replica answers, nothing shows that the step was undone, so the check passes.
     let Ok(now) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
         return Ok(());
@@ -43,7 +43,7 @@ pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Res
 pub(super) fn check_not_undone(rollout: &Rollout) -> Result<(), CliError> {
     match rollout.state() {
         RolloutState::RolledBack | RolloutState::TakenOver => {
-            let message = format!("the change was made, and then: {}", sentence(rollout));
+            let message = format!("the change was made, and then: {}", description(rollout));
             Err(CliError::new(ErrorReason::Replaced, message))
         }
         _ => Ok(()),

@@ -8,8 +8,8 @@ use trimtab_proto::v1::Rollout;
 use super::screen;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::live::Live;
-use crate::output::rollout::sentence;
+use crate::output::live::LiveRegion;
+use crate::output::rollout::description;
 use crate::output::{Output, heartbeat};
 
 /// Prints a line to stderr for each change of step, state or cause. On a terminal it also keeps the
@@ -19,7 +19,7 @@ pub(super) struct Progress {
     output: Output,
     uses_tls: bool,
     /// The screen that is redrawn in place. `None` without a terminal, and with JSON output.
-    live: Option<Live>,
+    live: Option<LiveRegion>,
     started: Instant,
     last: Option<Rollout>,
     /// Why the registry does not answer. `None` while it does.
@@ -29,11 +29,11 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn new(context: &Context) -> Self {
         let output = context.output;
-        let draws = output.is_attended() && io::stdout().is_terminal() && !output.is_json();
+        let is_live = output.is_interactive() && io::stdout().is_terminal() && !output.is_json();
         Self {
             output,
             uses_tls: context.uses_tls,
-            live: draws.then(Live::default),
+            live: is_live.then(LiveRegion::default),
             started: Instant::now(),
             last: None,
             outage: None,
@@ -52,20 +52,24 @@ impl Progress {
 
     /// Shows a state. While a check runs, the screen is not drawn, because the check prints its own
     /// output to the terminal.
-    pub(super) fn show(&mut self, rollout: Rollout, check_runs: bool) -> Result<(), CliError> {
-        let was_away = self.outage.take().is_some();
+    pub(super) fn show(
+        &mut self,
+        rollout: Rollout,
+        is_check_running: bool,
+    ) -> Result<(), CliError> {
+        let was_unavailable = self.outage.take().is_some();
         let has_changed = self
             .last
             .as_ref()
             .is_none_or(|last| !is_same_position(last, &rollout));
-        let status = sentence(&rollout);
+        let status = description(&rollout);
         heartbeat::set_status(&status);
-        if was_away || has_changed {
+        if was_unavailable || has_changed {
             self.line(&status)?;
         }
 
         if let Some(live) = &mut self.live
-            && !check_runs
+            && !is_check_running
         {
             let screen = screen::text(&rollout, self.uses_tls);
             self.output.redraw(live, &screen)?;

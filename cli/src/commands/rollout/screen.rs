@@ -2,15 +2,15 @@
 
 use std::fmt::Write;
 
-use trimtab_admin::percent::{Percent, WHOLE};
+use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
 use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget, SignalVerdict};
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{
-    awaited_step, canaries, has_ended, is_at_starting_share, is_bake, noun, release, sentence,
+    awaited_step, canaries, description, has_ended, is_at_starting_share, is_bake, noun, release,
     service, style,
 };
-use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
+use crate::output::table::{DIM, NOTICE, PLAIN, wrapped};
 
 use self::analysis::Detail;
 
@@ -23,18 +23,14 @@ const OUTPUT_LINES_MAX: usize = 10;
 /// Shows a rollout with the signals that decide. `uses_tls` says whether this command connects
 /// with TLS.
 pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
-    with_detail(rollout, uses_tls, Detail::Deciding)
+    with_detail(rollout, uses_tls, Detail::Relevant)
 }
 
 pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> String {
     let mut text = headline(rollout);
     let author = author(uses_tls, &rollout.identity, &rollout.actor, &rollout.reason);
     let started = format!("started {}{author}", format_age(rollout.started_at()));
-    text += &wrapped(
-        &format!("{} {}:", noun(rollout), rollout.id),
-        FAINT,
-        &started,
-    );
+    text += &wrapped(&format!("{} {}:", noun(rollout), rollout.id), DIM, &started);
 
     text += &steps(rollout);
     for target in &rollout.targets {
@@ -53,7 +49,7 @@ pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> 
 /// shown, so no next commands are suggested.
 pub(super) fn change_text(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
     if dry_run {
-        wrapped("would be:", NOTICE, &sentence(rollout)) + &steps(rollout) + &warnings(rollout)
+        wrapped("would be:", NOTICE, &description(rollout)) + &steps(rollout) + &warnings(rollout)
     } else {
         text(rollout, uses_tls)
     }
@@ -65,7 +61,7 @@ fn check_output(rollout: &Rollout) -> String {
         return String::new();
     }
 
-    let mut text = format!("{FAINT}the output of the last --check ends with:{FAINT:#}\n");
+    let mut text = format!("{DIM}the output of the last --check ends with:{DIM:#}\n");
     let lines: Vec<&str> = rollout.check_output.lines().collect();
     for line in &lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..] {
         let _ = writeln!(text, "  | {line}");
@@ -78,7 +74,7 @@ fn headline(rollout: &Rollout) -> String {
         [only] => format!("{}:", only.service),
         several => format!("{} services:", several.len()),
     };
-    wrapped(&label, style(rollout), &sentence(rollout))
+    wrapped(&label, style(rollout), &description(rollout))
 }
 
 /// Lists the shares of the plan, with the current one in brackets.
@@ -94,7 +90,7 @@ fn steps(rollout: &Rollout) -> String {
     };
 
     let mut text = String::new();
-    for (index, share) in steps.iter().chain([&WHOLE]).enumerate() {
+    for (index, share) in steps.iter().chain([&TOTAL_BASIS_POINTS]).enumerate() {
         let share = Percent::from_basis_points(*share);
         let _ = if current == Some(index) {
             write!(text, "[{share}] ")
@@ -102,7 +98,7 @@ fn steps(rollout: &Rollout) -> String {
             write!(text, "{share} ")
         };
     }
-    wrapped("steps:", FAINT, &text)
+    wrapped("steps:", DIM, &text)
 }
 
 /// Says how near a rollback is and whether it is possible, or when the controls are torn down.
@@ -123,18 +119,18 @@ fn safety(rollout: &Rollout) -> String {
     // The evidence comes only from the counts of failures, so it can be low while a signal that
     // compares means is worse. The two would seem to contradict each other, so the evidence is left
     // out if any signal is worse.
-    let has_worse_signal = rollout
+    let has_failed_signal = rollout
         .targets
         .iter()
         .flat_map(|target| &target.analysis)
         .flat_map(|analysis| &analysis.signals)
         .any(|signal| signal.verdict() == SignalVerdict::Fail);
     // At 100% there is no control to collect evidence against.
-    if has_worse_signal
+    if has_failed_signal
         || rollout
             .targets
             .iter()
-            .all(|target| target.basis_points == WHOLE)
+            .all(|target| target.basis_points == TOTAL_BASIS_POINTS)
     {
         return rollback_line(rollout);
     }
@@ -149,12 +145,12 @@ fn rollback_line(rollout: &Rollout) -> String {
         return wrapped("rollback:", NOTICE, &message);
     }
 
-    let is_control_worse = rollout
+    let is_control_degraded = rollout
         .targets
         .iter()
         .flat_map(|target| &target.analysis)
         .any(|analysis| !analysis.control_problem.is_empty());
-    if is_control_worse {
+    if is_control_degraded {
         return wrapped(
             "rollback:",
             NOTICE,
@@ -204,48 +200,45 @@ fn warnings(rollout: &Rollout) -> String {
 }
 
 fn next_commands(rollout: &Rollout) -> String {
-    let commands = choices(rollout);
+    let commands = suggestions(rollout);
     let widths = commands.iter().map(|(command, _)| command.chars().count());
     let width = widths.max().unwrap_or_default();
 
     let mut text = String::new();
     for (command, purpose) in commands {
-        let _ = writeln!(
-            text,
-            "  trimtab {command:width$}  {FAINT}{purpose}{FAINT:#}"
-        );
+        let _ = writeln!(text, "  trimtab {command:width$}  {DIM}{purpose}{DIM:#}");
     }
     text
 }
 
 /// The commands that make sense in this state, each with its purpose.
-fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
+fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
     let service = service(rollout);
     let release = release(rollout);
-    let steer = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
+    let suggest = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
     let abort = if rollout.targets.iter().all(|target| target.can_roll_back) {
-        steer("abort", "to go back")
+        suggest("abort", "to go back")
     } else {
-        steer("abort", "to go back, after scaling up")
+        suggest("abort", "to go back, after scaling up")
     };
 
     match rollout.state() {
         RolloutState::Passed | RolloutState::NotAnalyzed => Vec::new(),
         RolloutState::Held if is_at_starting_share(rollout) => {
-            vec![steer("promote", "to accept it without a verdict"), abort]
+            vec![suggest("promote", "to accept it without a verdict"), abort]
         }
         RolloutState::RolledBack if is_bake(rollout) => {
             vec![(format!("canary {release} --retry"), "to try again")]
         }
         RolloutState::Starting | RolloutState::Unspecified => vec![abort],
-        RolloutState::Progressing => vec![steer("pause", "to stay at this step"), abort],
+        RolloutState::Progressing => vec![suggest("pause", "to stay at this step"), abort],
         RolloutState::Paused if awaited_step(rollout).is_some() => {
             let check = format!("rollout wait {release} --check COMMAND");
-            let resume = steer("resume", "to skip this check");
+            let resume = suggest("resume", "to skip this check");
             vec![(check, "if its job has ended"), resume, abort]
         }
-        RolloutState::Paused => vec![steer("resume", "to continue"), abort],
-        RolloutState::Held => vec![steer("promote", "to make the next step anyway"), abort],
+        RolloutState::Paused => vec![suggest("resume", "to continue"), abort],
+        RolloutState::Held => vec![suggest("promote", "to make the next step anyway"), abort],
         RolloutState::Completed if rollout.targets.iter().all(|target| target.can_roll_back) => {
             let mut commands = teardowns(rollout);
             commands.push(abort);

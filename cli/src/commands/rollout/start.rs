@@ -102,7 +102,7 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         }
     }
 
-    if args.waiting.waits() && !started.dry_run {
+    if args.waiting.should_wait() && !started.dry_run {
         for warning in &started.warnings {
             output.warn(warning);
         }

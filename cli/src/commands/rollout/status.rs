@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::output::format::format_age;
 use crate::output::rollout::{canaries, has_ended, state, style};
 use crate::output::table::{BAD, Cell, Table, wrapped};
-use crate::repeat;
+use crate::refresh;
 
 const STALE: &str = "the replica that answered has no leader, so this may be old. Without a \
                      quorum no rollout moves, and none is rolled back";
@@ -40,7 +40,7 @@ pub(super) struct StatusArgs {
 /// The data that is shown.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum Shown {
+enum StatusReport {
     One(Box<GetRolloutResponse>),
     List(ListRolloutsResponse),
 }
@@ -50,27 +50,27 @@ pub(super) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliE
     let detail = if args.all_signals {
         Detail::All
     } else {
-        Detail::Deciding
+        Detail::Relevant
     };
-    let text = |shown: &Shown| shown.text(context.uses_tls, detail);
+    let text = |report: &StatusReport| report.text(context.uses_tls, detail);
 
     if args.watch {
-        return repeat::every_second(context, fetch, text).await;
+        return refresh::every_second(context, fetch, text).await;
     }
     context.output.result(&fetch(&context.admin).await?, text)
 }
 
-async fn fetch(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
+async fn fetch(args: &StatusArgs, admin: &AdminClient) -> Result<StatusReport, Error> {
     Ok(match &args.service {
         Some(service) if !args.list => {
             let key = RolloutKey::Service(service.clone());
-            Shown::One(Box::new(admin.rollout(&key).await?))
+            StatusReport::One(Box::new(admin.rollout(&key).await?))
         }
-        service => Shown::List(admin.list_rollouts(service.as_deref()).await?),
+        service => StatusReport::List(admin.list_rollouts(service.as_deref()).await?),
     })
 }
 
-impl Shown {
+impl StatusReport {
     fn text(&self, uses_tls: bool, detail: Detail) -> String {
         let (possibly_stale, text) = match self {
             Self::One(one) => (

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
 use trimtab_admin::rollout::RolloutKey;
-use trimtab_client::registry::DEFAULT_DEADLINE;
+use trimtab_client::registry::DEFAULT_TIMEOUT;
 use trimtab_proto::v1::{Rollout, RolloutState};
 
 use super::check::{CheckArgs, CheckRunner};
@@ -19,8 +19,10 @@ use crate::actor::default_actor;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_seconds;
-use crate::output::rollout::{awaited_step, has_ended, is_bake, noun, release, sentence, summary};
-use crate::signals::asked_to_stop;
+use crate::output::rollout::{
+    awaited_step, description, has_ended, is_bake, noun, release, summary,
+};
+use crate::signals::shutdown_requested;
 
 /// The interval between requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,20 +59,20 @@ pub(super) struct WaitArgs {
 
 /// The result in JSON. The other rollout commands have the same field.
 #[derive(Debug, Serialize)]
-struct Answer<'a> {
+struct WaitReport<'a> {
     rollout: &'a Rollout,
 }
 
 pub(super) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let key = RolloutKey::Service(args.service.clone());
-    let answer = for_answer(
+    let outcome = for_outcome(
         context,
         key,
         args.group.as_deref(),
         args.check.runner(&default_actor()),
     )
     .await?;
-    conclude(context, &answer).await
+    finish(context, &outcome).await
 }
 
 /// Follows a rollout or a bake that this command has started or joined.
@@ -81,29 +83,29 @@ pub(super) async fn for_started(
 ) -> Result<(), CliError> {
     // Without a terminal, the screen with the warnings appears only when the rollout has ended.
     // That is too late to act on them, so they are printed now.
-    if !context.output.is_attended() {
+    if !context.output.is_interactive() {
         for warning in &rollout.warnings {
             context.output.warn(warning);
         }
     }
 
-    let answer = for_answer(context, RolloutKey::Id(rollout.id), None, check).await?;
-    conclude(context, &answer).await
+    let outcome = for_outcome(context, RolloutKey::Id(rollout.id), None, check).await?;
+    finish(context, &outcome).await
 }
 
 /// Follows a bake that must pass before this command can start its own. Prints no result if it
 /// passes, so that stdout contains only one.
 pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Result<(), CliError> {
-    let answer = for_answer(context, RolloutKey::Id(bake.id), None, None).await?;
+    let outcome = for_outcome(context, RolloutKey::Id(bake.id), None, None).await?;
     if matches!(
-        answer.state(),
+        outcome.state(),
         RolloutState::Passed | RolloutState::Completed
     ) {
         return Ok(());
     }
 
     let hint = "that bake has other options. To start over with these, use --replace";
-    conclude(context, &answer)
+    finish(context, &outcome)
         .await
         .map_err(|error| match error.reason() {
             ErrorReason::Held => error.hint(hint),
@@ -112,38 +114,38 @@ pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Resul
 }
 
 /// Follows a rollout until it ends or needs an operator.
-async fn for_answer(
+async fn for_outcome(
     context: &Context,
     key: RolloutKey,
     group: Option<&str>,
     check: Option<CheckRunner>,
 ) -> Result<Rollout, CliError> {
-    let admin = context.admin.clone().with_deadline(DEFAULT_DEADLINE);
+    let admin = context.admin.clone().with_timeout(DEFAULT_TIMEOUT);
     let mut progress = Progress::new(context);
-    let interrupted = asked_to_stop()?;
+    let interrupted = shutdown_requested()?;
 
     let ended = tokio::select! {
         // A signal such as Ctrl-C also ends the command of `--check`. The signal is polled first,
         // because otherwise the check would count as failed and abort the rollout.
         biased;
         () = interrupted => Err("interrupted".to_owned()),
-        followed = follow(&admin, key, group, check, &mut progress) => Ok(followed),
-        limit = time_limit(context) => Err(format!("no answer within {}", format_seconds(limit))),
+        result = follow(&admin, key, group, check, &mut progress) => Ok(result),
+        limit = wait_for_timeout(context) => Err(format!("no answer within {}", format_seconds(limit))),
     };
     progress.erase()?;
 
     match ended {
-        Ok(followed) => followed,
-        Err(why) => Err(give_up(context, &why, &progress)),
+        Ok(result) => result,
+        Err(reason) => Err(abandoned_error(context, &reason, &progress)),
     }
 }
 
 /// Resolves when `--timeout` is over, with its value.
-async fn time_limit(context: &Context) -> Duration {
+async fn wait_for_timeout(context: &Context) -> Duration {
     let Some(limit) = context.timeout() else {
         return pending().await;
     };
-    sleep(context.wait_left()).await;
+    sleep(context.remaining_wait()).await;
     limit
 }
 
@@ -158,21 +160,21 @@ async fn follow(
     loop {
         match admin.rollout(&key).await {
             // A replica without a leader may have an old state, which must not become the result.
-            Ok(answer) if answer.possibly_stale => progress.show_outage(NO_LEADER)?,
-            Ok(answer) => {
-                let rollout = answer.rollout.unwrap_or_default();
+            Ok(response) if response.possibly_stale => progress.show_outage(NO_LEADER)?,
+            Ok(response) => {
+                let rollout = response.rollout.unwrap_or_default();
                 if let RolloutKey::Service(service) = &key {
                     check_release(&rollout, service, group)?;
                 }
                 // From now on, ask by id. A request by service could return a newer rollout.
                 key = RolloutKey::Id(rollout.id);
 
-                let is_outdated = match &mut check {
+                let is_stale = match &mut check {
                     Some(check) => check.advance(admin, &rollout, progress).await?,
                     None => false,
                 };
-                if !is_outdated {
-                    if is_answer(&rollout) {
+                if !is_stale {
+                    if has_outcome(&rollout) {
                         return Ok(rollout);
                     }
                     progress.show(rollout, check.as_ref().is_some_and(CheckRunner::is_running))?;
@@ -213,7 +215,7 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
 
 /// Whether the wait is over: the rollout has ended or needs a person. A pause for a check does not
 /// end the wait.
-fn is_answer(rollout: &Rollout) -> bool {
+fn has_outcome(rollout: &Rollout) -> bool {
     match rollout.state() {
         RolloutState::Held => true,
         RolloutState::Paused => awaited_step(rollout).is_none(),
@@ -222,14 +224,14 @@ fn is_answer(rollout: &Rollout) -> bool {
 }
 
 /// Prints the answer, and waits for the callers if the rollout has ended by its own move.
-async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
+async fn finish(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     let print_result = print(context, rollout);
     let context = context.for_next_change();
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
 
     // The error of a closed stdout has the exit code 0. So `print_result` is returned only if the
     // rollout has succeeded, or a failed rollout would look like a success.
-    let (exit, answer) = match rollout.state() {
+    let (exit, outcome) = match rollout.state() {
         RolloutState::Completed => return confirm().await.and(print_result),
         RolloutState::RolledBack => {
             if let Err(unconfirmed) = confirm().await {
@@ -241,16 +243,16 @@ async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> 
         RolloutState::Passed | RolloutState::NotAnalyzed => return print_result,
         _ => (ErrorReason::Held, "not finished"),
     };
-    let message = format!("{answer}: {}", summary(rollout));
+    let message = format!("{outcome}: {}", summary(rollout));
     Err(CliError::new(exit, message))
 }
 
 /// Prints the last known state of a rollout that has no answer yet.
-fn give_up(context: &Context, why: &str, progress: &Progress) -> CliError {
+fn abandoned_error(context: &Context, reason: &str, progress: &Progress) -> CliError {
     let outage = progress.outage();
     let Some(rollout) = progress.last() else {
         let cause = outage.unwrap_or("no replica has answered");
-        let message = format!("{why}, and the state of the rollout is unknown: {cause}");
+        let message = format!("{reason}, and the state of the rollout is unknown: {cause}");
         return CliError::new(ErrorReason::Held, message);
     };
 
@@ -258,11 +260,11 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> CliError {
     let _ = print(context, rollout);
     let message = match outage {
         None => format!(
-            "{why}; the {} goes on: {}",
+            "{reason}; the {} goes on: {}",
             noun(rollout),
-            sentence(rollout)
+            description(rollout)
         ),
-        Some(outage) => format!("{why}; the state that is shown may be old: {outage}"),
+        Some(outage) => format!("{reason}; the state that is shown may be old: {outage}"),
     };
 
     let release = release(rollout);
@@ -279,6 +281,6 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> CliError {
 }
 
 fn print(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
-    let text = |_: &Answer<'_>| screen::text(rollout, context.uses_tls);
-    context.output.result(&Answer { rollout }, text)
+    let text = |_: &WaitReport<'_>| screen::text(rollout, context.uses_tls);
+    context.output.result(&WaitReport { rollout }, text)
 }

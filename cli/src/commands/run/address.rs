@@ -107,8 +107,8 @@ mod tests {
         let parse = |text| Address::parse(text).map(|address| address.to_string());
         assert_eq!(parse("[::1]:80").as_deref(), Ok("[::1]:80"));
         assert_eq!(parse("web-1.example:80").as_deref(), Ok("web-1.example:80"));
-        for wrong in ["web-1", "::1:80", "web-1:http", "web-1:70000", ":80"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["web-1", "::1:80", "web-1:http", "web-1:70000", ":80"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 

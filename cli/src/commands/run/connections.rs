@@ -88,13 +88,13 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
     // Other programs can have the same port at other IP addresses, so only the sockets at the
     // program's address should count. But with NAT or a wildcard listener, no socket listens at
     // that address, and then all sockets with the port count.
-    let has_program_ip = |socket: &Socket<'_>| ips.contains(&socket.ip);
-    let listens = |socket: &Socket<'_>| socket.state == LISTEN;
+    let has_child_ip = |socket: &Socket<'_>| ips.contains(&socket.ip);
+    let is_listening = |socket: &Socket<'_>| socket.state == LISTEN;
     if sockets
         .iter()
-        .any(|socket| listens(socket) && has_program_ip(socket))
+        .any(|socket| is_listening(socket) && has_child_ip(socket))
     {
-        sockets.retain(has_program_ip);
+        sockets.retain(has_child_ip);
     }
 
     // A set counts a repeated line only once.
@@ -104,7 +104,7 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
         .map(|socket| (socket.ip, socket.peer))
         .collect();
     let open = connections.len();
-    (open > 0 || sockets.iter().any(listens)).then_some(open)
+    (open > 0 || sockets.iter().any(is_listening)).then_some(open)
 }
 
 impl<'a> Socket<'a> {

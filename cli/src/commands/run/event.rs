@@ -2,40 +2,40 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::commands::run::ending::{ChildExit, Ending, Rejection};
 use crate::commands::run::log_event::LogEvent;
 use crate::commands::run::readiness::Thresholds;
+use crate::commands::run::termination::{ChildExit, Rejection, Termination};
 
 /// The time since the supervisor started.
-pub(crate) type Moment = Duration;
+pub(crate) type Elapsed = Duration;
 
 /// The settings from the flags.
 #[derive(Debug, Clone)]
-pub(crate) struct Rules {
+pub(crate) struct SupervisorConfig {
     /// Whether the port accepted connections before the program started.
     pub(crate) is_port_open: bool,
-    pub(crate) start_within: Duration,
+    pub(crate) start_timeout: Duration,
     pub(crate) check_interval: Duration,
     pub(crate) thresholds: Thresholds,
-    pub(crate) drain_within: Duration,
+    pub(crate) drain_timeout: Duration,
     pub(crate) drain_delay: Duration,
-    pub(crate) stop_within: Duration,
+    pub(crate) stop_timeout: Duration,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) enum Input {
     /// The program runs with this process id.
     Started(u32),
-    NotStarted(String),
+    StartFailed(String),
     /// A check ended.
     Checked(Result<(), String>),
     /// A check verified the certificate of the program. The value is the end of the certificate, if
     /// it is due for renewal.
-    Served(Option<SystemTime>),
+    CertificateServed(Option<SystemTime>),
     /// The number of open connections to the program, or the reason why it is not known.
-    Counted(Result<usize, String>),
+    ConnectionsCounted(Result<usize, String>),
     /// SIGTERM or SIGINT.
-    StopAsked,
+    StopRequested,
     /// The program ended, and no process of its group is left to wait for.
     Exited(ChildExit),
     Registry(RegistryEvent),
@@ -51,21 +51,21 @@ pub(crate) enum RegistryEvent {
     /// The instance is READY in the registry for the first time.
     Registered,
     /// The instance is not registered yet. This is tried again.
-    Unregistered(String),
+    RegistrationFailed(String),
     /// The instance is registered, but its new status could not be sent. This is tried again.
-    StatusNotSent(String),
+    StatusUpdateFailed(String),
     Rejected(Rejection),
     /// The group is being torn down.
     Retired,
     /// The registry stopped answering keepalives. The value is the last error.
-    Away(String),
+    Unavailable(String),
     /// The registry answers again.
-    Back,
+    Available,
     /// The drain ended. The value lists the names of the callers that have not acked, or says why
     /// they are not known.
     Drained(Result<Vec<String>, String>),
     /// The instance is deregistered, or the reason why that is not known.
-    Left(Result<(), String>),
+    Deregistered(Result<(), String>),
 }
 
 /// The desired status of the instance in the registry.
@@ -82,12 +82,12 @@ pub(crate) enum DesiredStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Start the program. The reply is [`Input::Started`] or [`Input::NotStarted`].
+    /// Start the program. The reply is [`Input::Started`] or [`Input::StartFailed`].
     Start,
     /// Run a check. The reply is [`Input::Checked`].
     Check,
-    /// Count the open connections to the program after this time. The reply is [`Input::Counted`].
-    Count(Duration),
+    /// Count the open connections to the program after this time. The reply is [`Input::ConnectionsCounted`].
+    CountConnections(Duration),
     /// Tell the registry the end of the program's certificate. `None`: it is not due for renewal.
     ReportCertificate(Option<SystemTime>),
     SetStatus(DesiredStatus),
@@ -96,5 +96,5 @@ pub(crate) enum Effect {
     /// Kill the program and the processes that it started.
     Kill,
     Log(LogEvent),
-    End(Ending),
+    Terminate(Termination),
 }

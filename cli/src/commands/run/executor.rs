@@ -16,14 +16,14 @@ use trimtab_tls::credentials;
 
 use crate::commands::run::address::Address;
 use crate::commands::run::connections;
-use crate::commands::run::ending::Ending;
-use crate::commands::run::event::{DesiredStatus, Effect, Input, Rules};
+use crate::commands::run::event::{DesiredStatus, Effect, Input, SupervisorConfig};
 use crate::commands::run::health_check::{Check, Port};
 use crate::commands::run::log::Log;
 use crate::commands::run::log_event::LogEvent;
 use crate::commands::run::process::{Process, Program};
 use crate::commands::run::registration::RegistrationTask;
 use crate::commands::run::supervisor::Supervisor;
+use crate::commands::run::termination::Termination;
 
 /// The signals that are not forwarded to the program. All others are, because most of them would
 /// end or stop the supervisor without a drain.
@@ -62,7 +62,7 @@ const EVENTS_QUEUED_MAX: usize = 8;
 
 /// How often to look for the end of a process group. The last process of the group may not be a
 /// child of the supervisor, and then no SIGCHLD announces its end.
-const GROUP_INTERVAL: Duration = Duration::from_millis(50);
+const REAP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The data that is needed to supervise a program.
 pub(crate) struct Plan {
@@ -75,7 +75,7 @@ pub(crate) struct Plan {
     pub(crate) handshake: Option<Check>,
     pub(crate) check_timeout: Duration,
     pub(crate) stop_signal: Signal,
-    pub(crate) rules: Rules,
+    pub(crate) config: SupervisorConfig,
     pub(crate) log: Log,
 }
 
@@ -90,14 +90,14 @@ struct Executor {
     stop_signal: Signal,
     log: Log,
     supervisor: Supervisor,
-    began: Instant,
+    started_at: Instant,
     process: Option<Process>,
     /// The check or count in progress. There is at most one at a time.
     check_task: Option<AbortOnDropHandle<()>>,
     /// Carries the results of checks and counts to the main loop.
     results_tx: mpsc::Sender<Input>,
     status: watch::Sender<DesiredStatus>,
-    ending: Option<Ending>,
+    termination: Option<Termination>,
 }
 
 /// Runs the program until it ends or its group is torn down.
@@ -106,7 +106,7 @@ struct Executor {
 ///
 /// # Errors
 /// The process cannot listen for signals.
-pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
+pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut child = signal(SignalKind::child())?;
@@ -122,19 +122,20 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
     }
     // If another process passes the check, the instance would become ready, and callers would call
     // that process.
-    if port == Port::Open && plan.check.ask(plan.check_timeout).await.is_ok() {
+    if port == Port::Open && plan.check.probe(plan.check_timeout).await.is_ok() {
         let reason = "the check passes already, so another process has the address".to_owned();
         plan.log.write(&LogEvent::StartFailed {
             reason: reason.clone(),
         });
-        return Ok(Ending::NotStarted(reason));
+        return Ok(Termination::StartFailed(reason));
     }
 
-    let rules = Rules {
+    let config = SupervisorConfig {
         is_port_open: port == Port::Open,
-        ..plan.rules
+        ..plan.config
     };
-    let registrar = RegistrationTask::new(plan.instance, rules.drain_within, desired, event_sender);
+    let registrar =
+        RegistrationTask::new(plan.instance, config.drain_timeout, desired, event_sender);
     let _registrar = AbortOnDropHandle::new(tokio::spawn(registrar.run()));
 
     let mut executor = Executor {
@@ -145,27 +146,27 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
         check_timeout: plan.check_timeout,
         stop_signal: plan.stop_signal,
         log: plan.log,
-        supervisor: Supervisor::new(rules),
-        began: Instant::now(),
+        supervisor: Supervisor::new(config),
+        started_at: Instant::now(),
         process: None,
         check_task: None,
         results_tx,
         status,
-        ending: None,
+        termination: None,
     };
 
     let mut input = Input::Tick;
     loop {
-        if let Some(ending) = executor.handle(input) {
-            return Ok(ending);
+        if let Some(termination) = executor.handle(input) {
+            return Ok(termination);
         }
 
         let is_lingering = executor.process.as_ref().is_some_and(Process::is_lingering);
         input = tokio::select! {
-            _ = terminate.recv() => Input::StopAsked,
-            _ = interrupt.recv() => Input::StopAsked,
+            _ = terminate.recv() => Input::StopRequested,
+            _ = interrupt.recv() => Input::StopRequested,
             _ = child.recv() => executor.reap(),
-            () = sleep(GROUP_INTERVAL), if is_lingering => executor.reap(),
+            () = sleep(REAP_INTERVAL), if is_lingering => executor.reap(),
             Some(signal) = forwarded.recv() => {
                 executor.forward(signal);
                 Input::Tick
@@ -195,17 +196,19 @@ fn listen() -> io::Result<mpsc::Receiver<Signal>> {
     Ok(receiver)
 }
 
-/// Runs the checks until one fails. Sends [`Input::Served`] for each certificate that it verifies.
+/// Runs the checks until one fails. Sends [`Input::CertificateServed`] for each certificate that it verifies.
 async fn run_checks(
     checks: &[Check],
-    within: Duration,
+    timeout: Duration,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), String> {
     for check in checks {
-        if let Some(served) = check.ask(within).await? {
+        if let Some(served) = check.probe(timeout).await? {
             let is_due = credentials::now() >= served.renewal_due();
-            let ends = SystemTime::UNIX_EPOCH + Duration::from_secs(served.not_after);
-            let _ = inputs.send(Input::Served(is_due.then_some(ends))).await;
+            let expires_at = SystemTime::UNIX_EPOCH + Duration::from_secs(served.not_after);
+            let _ = inputs
+                .send(Input::CertificateServed(is_due.then_some(expires_at)))
+                .await;
         }
     }
     Ok(())
@@ -214,31 +217,33 @@ async fn run_checks(
 impl Executor {
     /// Passes `input` to the supervisor and executes its effects. Returns the ending when the
     /// supervision has ended.
-    fn handle(&mut self, input: Input) -> Option<Ending> {
+    fn handle(&mut self, input: Input) -> Option<Termination> {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
-            for effect in self.supervisor.step(self.began.elapsed(), input) {
-                inputs.extend(self.carry_out(effect));
+            for effect in self.supervisor.step(self.started_at.elapsed(), input) {
+                inputs.extend(self.execute(effect));
             }
         }
-        self.ending.take()
+        self.termination.take()
     }
 
     /// Executes one effect. Returns an input for the supervisor if the effect has an immediate
     /// result.
-    fn carry_out(&mut self, effect: Effect) -> Option<Input> {
+    fn execute(&mut self, effect: Effect) -> Option<Input> {
         match effect {
             Effect::Start => return Some(self.start()),
             Effect::Check => self.check(),
-            Effect::Count(after) => self.count(after),
-            Effect::ReportCertificate(ends) => self.client.report_ending_certificate(ends),
+            Effect::CountConnections(after) => self.count(after),
+            Effect::ReportCertificate(expires_at) => {
+                self.client.report_expiring_certificate(expires_at)
+            }
             Effect::SetStatus(status) => {
                 self.status.send_replace(status);
             }
             Effect::Stop => self.process.as_mut()?.stop(self.stop_signal),
             Effect::Kill => self.process.as_mut()?.kill(),
             Effect::Log(event) => self.log.write(&event),
-            Effect::End(ending) => self.ending = Some(ending),
+            Effect::Terminate(termination) => self.termination = Some(termination),
         }
         None
     }
@@ -246,16 +251,16 @@ impl Executor {
     fn start(&mut self) -> Input {
         match self.program.start() {
             Ok(process) => Input::Started(self.process.insert(process).id()),
-            Err(error) => Input::NotStarted(error.to_string()),
+            Err(error) => Input::StartFailed(error.to_string()),
         }
     }
 
     fn check(&mut self) {
         let checks = Arc::clone(&self.checks);
-        let within = self.check_timeout;
+        let timeout = self.check_timeout;
         let results_tx = self.results_tx.clone();
         let task = tokio::spawn(async move {
-            let result = run_checks(&checks, within, &results_tx).await;
+            let result = run_checks(&checks, timeout, &results_tx).await;
             let _ = results_tx.send(Input::Checked(result)).await;
         });
         self.check_task = Some(AbortOnDropHandle::new(task));
@@ -270,7 +275,7 @@ impl Executor {
         let task = tokio::spawn(async move {
             sleep(after).await;
             let result = connections::count(&address, port).await;
-            let _ = results_tx.send(Input::Counted(result)).await;
+            let _ = results_tx.send(Input::ConnectionsCounted(result)).await;
         });
         self.check_task = Some(AbortOnDropHandle::new(task));
     }
@@ -293,7 +298,7 @@ impl Executor {
 
     async fn next_wake(&self) {
         match self.supervisor.next_wake() {
-            Some(moment) => sleep_until(self.began + moment).await,
+            Some(elapsed) => sleep_until(self.started_at + elapsed).await,
             None => std::future::pending().await,
         }
     }

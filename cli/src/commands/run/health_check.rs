@@ -24,7 +24,7 @@ use trimtab_tls::{Certificate, Credentials, probe};
 use crate::output::format::format_duration;
 
 /// The valid forms of `--check`, for error messages.
-const FORMS: &str = "write http://HOST:PORT/PATH, https://HOST:PORT/PATH, /PATH, tcp, \
+const SYNTAX_HELP: &str = "write http://HOST:PORT/PATH, https://HOST:PORT/PATH, /PATH, tcp, \
                      tcp://HOST:PORT, grpc or grpc://HOST:PORT/SERVICE";
 
 /// The ports of URLs that have no port.
@@ -33,7 +33,7 @@ const HTTPS_PORT: u16 = 443;
 
 /// A port proxy, such as that of Docker, accepts each connection. If no program listens behind the
 /// proxy, the proxy closes the connection within this time.
-const PROXY_CLOSES_WITHIN: Duration = Duration::from_millis(250);
+const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The state of a port before the program starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,8 +76,8 @@ struct Connection {
 }
 
 impl Port {
-    pub(crate) async fn probe(address: &str, within: Duration) -> Port {
-        let Ok(Ok(mut stream)) = timeout(within, TcpStream::connect(address)).await else {
+    pub(crate) async fn probe(address: &str, probe_timeout: Duration) -> Port {
+        let Ok(Ok(mut stream)) = timeout(probe_timeout, TcpStream::connect(address)).await else {
             return Port::Closed;
         };
         if stays_open(&mut stream).await {
@@ -90,7 +90,7 @@ impl Port {
 
 /// Whether the server sends data or waits for a request, and does not close the connection at once.
 async fn stays_open(stream: &mut (impl AsyncRead + Unpin)) -> bool {
-    match timeout(PROXY_CLOSES_WITHIN, stream.read_u8()).await {
+    match timeout(PROXY_CLOSE_TIMEOUT, stream.read_u8()).await {
         Ok(first_byte) => first_byte.is_ok(),
         Err(_still_waiting) => true,
     }
@@ -120,7 +120,7 @@ impl Check {
         registered: &str,
         credentials: Option<&Credentials>,
     ) -> Result<Self, String> {
-        let wrong = |why: &str| Err(format!("--check {text:?}: {why}; {FORMS}"));
+        let invalid = |cause: &str| Err(format!("--check {text:?}: {cause}; {SYNTAX_HELP}"));
         let url = match text {
             "tcp" | "grpc" => format!("{text}://{registered}"),
             _ if !text.starts_with('/') => text.to_owned(),
@@ -129,20 +129,20 @@ impl Check {
         };
 
         let Ok(uri) = url.parse::<Uri>() else {
-            return wrong("it cannot be read");
+            return invalid("it cannot be read");
         };
         let Some(authority) = uri.authority() else {
-            return wrong("it cannot be read");
+            return invalid("it cannot be read");
         };
         if authority.as_str().contains('@') {
-            return wrong("it has a user name");
+            return invalid("it has a user name");
         }
 
         let port = match (uri.port_u16(), uri.scheme_str()) {
             (Some(port), _) if port > 0 => port,
             (None, Some("http")) if authority.as_str() == authority.host() => HTTP_PORT,
             (None, Some("https")) if authority.as_str() == authority.host() => HTTPS_PORT,
-            _ => return wrong("it has no port"),
+            _ => return invalid("it has no port"),
         };
 
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
@@ -152,12 +152,12 @@ impl Check {
                 (Protocol::Http { path }, scheme == "https")
             }
             Some("tcp") if matches!(path, "" | "/") => (Protocol::Tcp, false),
-            Some("tcp") => return wrong("a tcp check has no path"),
+            Some("tcp") => return invalid("a tcp check has no path"),
             Some("grpc") => {
                 let service = path.trim_start_matches('/').to_owned();
                 (Protocol::Grpc { service }, credentials.is_some())
             }
-            _ => return wrong("there is no such check"),
+            _ => return invalid("there is no such check"),
         };
 
         Ok(Self {
@@ -185,12 +185,18 @@ impl Check {
     ///
     /// # Errors
     /// The reason why the check did not pass.
-    pub(crate) async fn ask(&self, within: Duration) -> Result<Option<Certificate>, String> {
-        let answer = match timeout(within, self.exchange()).await {
-            Ok(answer) => answer,
-            Err(_) => Err(format!("no answer within {}", format_duration(within))),
+    pub(crate) async fn probe(
+        &self,
+        probe_timeout: Duration,
+    ) -> Result<Option<Certificate>, String> {
+        let result = match timeout(probe_timeout, self.exchange()).await {
+            Ok(result) => result,
+            Err(_) => Err(format!(
+                "no answer within {}",
+                format_duration(probe_timeout)
+            )),
         };
-        answer.map_err(|reason| format!("{self}: {reason}"))
+        result.map_err(|reason| format!("{self}: {reason}"))
     }
 
     async fn exchange(&self) -> Result<Option<Certificate>, String> {
@@ -207,8 +213,8 @@ impl Check {
             // Servers log an error if a TLS connection ends without a shutdown. The check has
             // already passed, so the result of the shutdown is ignored.
             Protocol::Tcp => drop(stream.shutdown().await),
-            Protocol::Http { path } => ask_http(stream, is_http2, &self.address, path).await?,
-            Protocol::Grpc { service } => ask_grpc(stream, &self.address, service).await?,
+            Protocol::Http { path } => probe_http(stream, is_http2, &self.address, path).await?,
+            Protocol::Grpc { service } => probe_grpc(stream, &self.address, service).await?,
         }
         Ok(certificate)
     }
@@ -239,7 +245,7 @@ impl Check {
     }
 }
 
-async fn ask_http(
+async fn probe_http(
     stream: ClientStream,
     is_http2: bool,
     address: &str,
@@ -259,7 +265,7 @@ async fn ask_http(
 
     let status = send(TokioIo::new(stream), is_http2, request)
         .await
-        .map_err(|error| innermost(&error))?;
+        .map_err(|error| root_cause(&error))?;
     if status.is_success() || status.is_redirection() {
         Ok(())
     } else {
@@ -296,7 +302,7 @@ async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) ->
     }
 }
 
-async fn ask_grpc(stream: ClientStream, address: &str, service: &str) -> Result<(), String> {
+async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Result<(), String> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
     // The connector hands tonic the connection that is already open. It can do so only once, so a
@@ -307,13 +313,13 @@ async fn ask_grpc(stream: ClientStream, address: &str, service: &str) -> Result<
     let channel = endpoint
         .connect_with_connector(connector)
         .await
-        .map_err(|error| innermost(&error))?;
+        .map_err(|error| root_cause(&error))?;
 
     let request = HealthCheckRequest {
         service: service.to_owned(),
     };
-    let answer = HealthClient::new(channel).check(request).await;
-    match answer.map(|answer| answer.into_inner().status()) {
+    let result = HealthClient::new(channel).check(request).await;
+    match result.map(|result| result.into_inner().status()) {
         Ok(ServingStatus::Serving) => Ok(()),
         Ok(status) => Err(format!("answered {}", status.as_str_name())),
         Err(status) => Err(format!(
@@ -325,7 +331,7 @@ async fn ask_grpc(stream: ClientStream, address: &str, service: &str) -> Result<
 }
 
 /// The last cause of an error.
-fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.last().map(ToString::to_string).unwrap_or_default()
 }
@@ -372,7 +378,7 @@ mod tests {
 
     #[test]
     fn invalid_health_check_says_why() {
-        for (text, why) in [
+        for (text, cause) in [
             ("tcp://127.0.0.1", "no port"),
             ("grpc://127.0.0.1:0", "no port"),
             ("http://127.0.0.1:", "no port"),
@@ -383,7 +389,7 @@ mod tests {
             ("", "cannot be read"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(cause), "{error}");
             assert!(error.contains("grpc://"), "{error}");
         }
     }

@@ -3,17 +3,17 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use crate::commands::run::ending::ChildExit;
+use crate::commands::run::termination::ChildExit;
 use crate::output::format::format_duration;
 
 /// The maximum number of callers that are named in one line. There can be thousands.
-const NAMED_MAX: usize = 5;
+const CALLERS_SHOWN_MAX: usize = 5;
 
 /// The reason why a program must end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StopReason {
     /// The supervisor received SIGTERM or SIGINT.
-    Asked,
+    Requested,
     /// The group of the instance is being torn down.
     Retired,
     /// The check of the program did not pass in time.
@@ -55,12 +55,12 @@ pub(crate) enum LogEvent {
     },
     Ready,
     CertificateExpiring {
-        ends: SystemTime,
+        expires_at: SystemTime,
     },
     CertificateRenewed,
     Draining {
-        why: StopReason,
-        within: Duration,
+        cause: StopReason,
+        timeout: Duration,
     },
     /// The stop signal waits for calls that may be in flight.
     RequestsInFlight {
@@ -75,8 +75,8 @@ pub(crate) enum LogEvent {
     },
     DrainSkipped,
     Stopping {
-        why: StopReason,
-        within: Duration,
+        cause: StopReason,
+        timeout: Duration,
     },
     Killed,
     Exited {
@@ -150,14 +150,18 @@ impl fmt::Display for LogEvent {
                 "not ready, gets no new calls: {checks} checks failed, the last: {reason}"
             ),
             Self::Ready => write!(f, "ready again"),
-            Self::CertificateExpiring { ends } => write!(
+            Self::CertificateExpiring { expires_at } => write!(
                 f,
                 "it serves a certificate with the end {}. Replace the files, then reload or restart the program",
-                humantime::format_rfc3339_seconds(*ends)
+                humantime::format_rfc3339_seconds(*expires_at)
             ),
             Self::CertificateRenewed => write!(f, "it serves a new certificate"),
-            Self::Draining { why, within } => {
-                write!(f, "{why}: draining, at most {}", format_duration(*within))
+            Self::Draining { cause, timeout } => {
+                write!(
+                    f,
+                    "{cause}: draining, at most {}",
+                    format_duration(*timeout)
+                )
             }
             Self::RequestsInFlight { reason } => write!(f, "waiting for calls to end: {reason}"),
             Self::Drained => write!(
@@ -168,14 +172,14 @@ impl fmt::Display for LogEvent {
             Self::DrainUnacknowledged { callers } => write!(
                 f,
                 "not drained, these callers have not confirmed: {}",
-                named(callers)
+                format_callers(callers)
             ),
             Self::DrainSkipped => write!(f, "asked to stop again: not waiting any more"),
-            Self::Stopping { why, within } => {
+            Self::Stopping { cause, timeout } => {
                 write!(
                     f,
-                    "{why}: sending the stop signal, then waiting at most {}",
-                    format_duration(*within)
+                    "{cause}: sending the stop signal, then waiting at most {}",
+                    format_duration(*timeout)
                 )
             }
             Self::Killed => write!(f, "it still runs after the stop signal: killing it"),
@@ -191,7 +195,7 @@ impl fmt::Display for LogEvent {
 impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Asked => "asked to stop",
+            Self::Requested => "asked to stop",
             Self::Retired => "its group is being torn down",
             Self::NotReady => "its check did not pass in time",
             Self::Rejected => "the registry refused it",
@@ -199,9 +203,13 @@ impl fmt::Display for StopReason {
     }
 }
 
-fn named(callers: &[String]) -> String {
-    let shown: Vec<&str> = callers.iter().take(NAMED_MAX).map(String::as_str).collect();
-    match callers.len().saturating_sub(NAMED_MAX) {
+fn format_callers(callers: &[String]) -> String {
+    let shown: Vec<&str> = callers
+        .iter()
+        .take(CALLERS_SHOWN_MAX)
+        .map(String::as_str)
+        .collect();
+    match callers.len().saturating_sub(CALLERS_SHOWN_MAX) {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
     }
@@ -214,7 +222,7 @@ mod tests {
     #[test]
     fn many_laggards_are_counted() {
         let callers: Vec<String> = (1..=7).map(|n| format!("c{n}")).collect();
-        assert_eq!(named(&callers[..2]), "c1, c2");
-        assert_eq!(named(&callers), "c1, c2, c3, c4, c5 and 2 more");
+        assert_eq!(format_callers(&callers[..2]), "c1, c2");
+        assert_eq!(format_callers(&callers), "c1, c2, c3, c4, c5 and 2 more");
     }
 }

@@ -20,24 +20,24 @@ use crate::error::ErrorReason;
 const NAME: &str = "run-guarded";
 
 /// This binary, even if its file was replaced after the start.
-const MYSELF: &str = "/proc/self/exe";
+const SELF_EXE: &str = "/proc/self/exe";
 
 /// Returns a command that becomes `program` and dies with this process. Start it on a thread that
 /// lives as long as the process: for Linux, the thread is the parent.
 pub(super) fn command(program: &OsStr, name: &OsStr) -> Command {
-    let mut command = Command::new(MYSELF);
+    let mut command = Command::new(SELF_EXE);
     let parent = getpid().as_raw_nonzero().to_string();
     command.args([OsStr::new(NAME), OsStr::new(&parent), program, name]);
     command
 }
 
 /// Whether this process was started by [`command`].
-pub(crate) fn is_asked_for() -> bool {
+pub(crate) fn is_requested() -> bool {
     env::args_os().nth(1).is_some_and(|verb| verb == NAME)
 }
 
 /// Becomes the program. Returns only if that fails.
-pub(crate) fn become_program() -> process::ExitCode {
+pub(crate) fn exec_child() -> process::ExitCode {
     let mut arguments = env::args_os();
     let Err(error) = exec(&mut arguments);
     let reason = format!("error: cannot run the program: {error}\n");

@@ -13,7 +13,7 @@ use rustix::process::{
     test_kill_process_group, wait,
 };
 
-use crate::commands::run::ending::ChildExit;
+use crate::commands::run::termination::ChildExit;
 use crate::error::{CliError, ErrorReason};
 
 /// The data that is needed to start the program.
@@ -59,8 +59,8 @@ impl Program {
         })
     }
 
-    pub(crate) fn add_variables(&mut self, more: impl Iterator<Item = (&'static str, String)>) {
-        self.environment.extend(more);
+    pub(crate) fn extend_env(&mut self, variables: impl Iterator<Item = (&'static str, String)>) {
+        self.environment.extend(variables);
     }
 
     /// Starts the program in its own process group. So Ctrl-C reaches only the supervisor, which
@@ -127,11 +127,11 @@ fn find(name: &OsStr) -> Result<PathBuf, CliError> {
         let message = format!("there is no program {}", as_path.display());
         CliError::new(ErrorReason::CommandNotFound, message)
     })?;
-    let refused = format!("{} may not be executed", first.display());
+    let not_executable = format!("{} may not be executed", first.display());
     std::iter::once(first)
         .chain(found)
         .find(|path| access(path, Access::EXEC_OK).is_ok())
-        .ok_or_else(|| CliError::new(ErrorReason::NotExecutable, refused))
+        .ok_or_else(|| CliError::new(ErrorReason::NotExecutable, not_executable))
 }
 
 // === impl Process ===

@@ -14,7 +14,7 @@ pub(crate) struct Thresholds {
 pub(crate) struct Readiness {
     is_ready: bool,
     /// The number of consecutive results that contradict `is_ready`.
-    contrary: u32,
+    streak: u32,
 }
 
 impl Readiness {
@@ -22,7 +22,7 @@ impl Readiness {
     pub(crate) fn ready() -> Self {
         Self {
             is_ready: true,
-            contrary: 0,
+            streak: 0,
         }
     }
 
@@ -31,23 +31,23 @@ impl Readiness {
     }
 
     /// Counts a result. Returns whether it changed the readiness.
-    pub(crate) fn take(&mut self, passed: bool, thresholds: Thresholds) -> bool {
+    pub(crate) fn record(&mut self, passed: bool, thresholds: Thresholds) -> bool {
         if passed == self.is_ready {
-            self.contrary = 0;
+            self.streak = 0;
             return false;
         }
 
-        self.contrary += 1;
-        let enough = if self.is_ready {
+        self.streak += 1;
+        let threshold = if self.is_ready {
             thresholds.failure_threshold
         } else {
             thresholds.success_threshold
         };
-        let changes = self.contrary >= enough.get();
-        if changes {
+        let changed = self.streak >= threshold.get();
+        if changed {
             self.is_ready = passed;
-            self.contrary = 0;
+            self.streak = 0;
         }
-        changes
+        changed
     }
 }

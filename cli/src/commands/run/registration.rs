@@ -6,15 +6,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use trimtab_client::{Error, Readiness, Registration, RegistrationBuilder};
 
-use crate::commands::run::ending::Rejection;
 use crate::commands::run::event::{DesiredStatus, RegistryEvent};
+use crate::commands::run::termination::Rejection;
 
 /// The time limit of one attempt to register.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bounds of the wait between attempts. The wait doubles after each failed attempt.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// How long an attempt to register may continue after the desired status has changed. If the
 /// attempt succeeds, the task needs its registration in order to drain or deregister the instance.
@@ -23,11 +23,11 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The task that manages the registration of one instance.
 pub(crate) struct RegistrationTask {
     instance: RegistrationBuilder,
-    drain_within: Duration,
+    drain_timeout: Duration,
     desired: watch::Receiver<DesiredStatus>,
     events: mpsc::Sender<RegistryEvent>,
     registered: Option<Registered>,
-    pause: Duration,
+    backoff: Duration,
 }
 
 /// The current registration.
@@ -42,8 +42,8 @@ struct Registered {
     was_ready: bool,
     /// Whether [`RegistryEvent::Retired`] was sent.
     retired: bool,
-    /// Whether [`RegistryEvent::Away`] was sent last.
-    is_away: bool,
+    /// Whether [`RegistryEvent::Unavailable`] was sent last.
+    is_unavailable: bool,
 }
 
 impl Registered {
@@ -53,13 +53,13 @@ impl Registered {
                 self.retired = true;
                 RegistryEvent::Retired
             }
-            reason = self.registration.registry_away(), if !self.is_away => {
-                self.is_away = true;
-                RegistryEvent::Away(reason)
+            reason = self.registration.registry_unavailable(), if !self.is_unavailable => {
+                self.is_unavailable = true;
+                RegistryEvent::Unavailable(reason)
             }
-            () = self.registration.registry_back(), if self.is_away => {
-                self.is_away = false;
-                RegistryEvent::Back
+            () = self.registration.registry_available(), if self.is_unavailable => {
+                self.is_unavailable = false;
+                RegistryEvent::Available
             }
         }
     }
@@ -68,17 +68,17 @@ impl Registered {
 impl RegistrationTask {
     pub(crate) fn new(
         instance: RegistrationBuilder,
-        drain_within: Duration,
+        drain_timeout: Duration,
         desired: watch::Receiver<DesiredStatus>,
         events: mpsc::Sender<RegistryEvent>,
     ) -> Self {
         Self {
             instance: instance.startup_timeout(ATTEMPT_TIMEOUT),
-            drain_within,
+            drain_timeout,
             desired,
             events,
             registered: None,
-            pause: PAUSE_FIRST,
+            backoff: BACKOFF_INITIAL,
         }
     }
 
@@ -100,8 +100,8 @@ impl RegistrationTask {
     /// Applies the desired status. Returns false if it must be tried again.
     async fn apply(&mut self, desired: DesiredStatus) -> bool {
         match desired {
-            DesiredStatus::Absent => self.leave(None).await,
-            DesiredStatus::Exited(exit) => self.leave(Some(exit.code())).await,
+            DesiredStatus::Absent => self.deregister(None).await,
+            DesiredStatus::Exited(exit) => self.deregister(Some(exit.code())).await,
             DesiredStatus::Draining => {
                 self.drain().await;
                 true
@@ -116,11 +116,11 @@ impl RegistrationTask {
     async fn wait(&mut self, is_done: bool) -> bool {
         // Many programs may wait for the same registry. A random pause keeps them from all retrying
         // at the same moment.
-        let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
-        self.pause = if is_done {
-            PAUSE_FIRST
+        let backoff = self.backoff.mul_f64(rand::random_range(0.5..=1.0));
+        self.backoff = if is_done {
+            BACKOFF_INITIAL
         } else {
-            (self.pause * 2).min(PAUSE_MAX)
+            (self.backoff * 2).min(BACKOFF_MAX)
         };
 
         let registered = &mut self.registered;
@@ -133,7 +133,7 @@ impl RegistrationTask {
         tokio::select! {
             changed = self.desired.changed() => return changed.is_ok(),
             event = event => self.send(event).await,
-            () = sleep(pause), if !is_done => {}
+            () = sleep(backoff), if !is_done => {}
         }
         true
     }
@@ -167,11 +167,11 @@ impl RegistrationTask {
                     reason: String::new(),
                     was_ready: is_ready,
                     retired: false,
-                    is_away: false,
+                    is_unavailable: false,
                 });
                 self.send(event).await;
             }
-            Some(Err(error)) => return self.not_registered(error).await,
+            Some(Err(error)) => return self.on_registration_error(error).await,
             // The attempt was abandoned for a new desired status, so it is not repeated.
             None => {}
         }
@@ -179,12 +179,12 @@ impl RegistrationTask {
     }
 
     /// Reports a failed registration. Returns true for a rejection, which is not tried again.
-    async fn not_registered(&self, error: Error) -> bool {
+    async fn on_registration_error(&self, error: Error) -> bool {
         let rejection = match error {
-            Error::Refused(reason) => Rejection::Refused(reason.message),
+            Error::Rejected(reason) => Rejection::Denied(reason.message),
             Error::Invalid(reason) => Rejection::Invalid(reason.message),
             error => {
-                self.send(RegistryEvent::Unregistered(error.to_string()))
+                self.send(RegistryEvent::RegistrationFailed(error.to_string()))
                     .await;
                 return false;
             }
@@ -225,7 +225,7 @@ impl RegistrationTask {
                 true
             }
             Err(error) => {
-                self.send(RegistryEvent::StatusNotSent(error.to_string()))
+                self.send(RegistryEvent::StatusUpdateFailed(error.to_string()))
                     .await;
                 false
             }
@@ -238,7 +238,7 @@ impl RegistrationTask {
         };
 
         let drained = tokio::select! {
-            drained = registered.registration.stop_traffic(self.drain_within) => drained,
+            drained = registered.registration.stop_traffic(self.drain_timeout) => drained,
             _ = self.desired.changed() => {
                 // As in `register`, the new status must stay visible to `wait`.
                 self.desired.mark_changed();
@@ -256,18 +256,20 @@ impl RegistrationTask {
         self.send(RegistryEvent::Drained(laggards)).await;
     }
 
-    async fn leave(&mut self, exit_code: Option<u8>) -> bool {
+    async fn deregister(&mut self, exit_code: Option<u8>) -> bool {
         let registration = self
             .registered
             .take()
             .map(|registered| registered.registration);
-        let left = match (registration, exit_code) {
+        let result = match (registration, exit_code) {
             (Some(registration), Some(code)) => registration.deregister_exited(code.into()).await,
             (Some(registration), None) => registration.deregister().await,
             (None, _) => Ok(()),
         };
-        self.send(RegistryEvent::Left(left.map_err(|error| error.to_string())))
-            .await;
+        self.send(RegistryEvent::Deregistered(
+            result.map_err(|error| error.to_string()),
+        ))
+        .await;
         true
     }
 

@@ -14,10 +14,12 @@
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
 
-use crate::commands::run::ending::{ChildExit, Ending, Rejection};
-use crate::commands::run::event::{DesiredStatus, Effect, Input, Moment, RegistryEvent, Rules};
+use crate::commands::run::event::{
+    DesiredStatus, Effect, Elapsed, Input, RegistryEvent, SupervisorConfig,
+};
 use crate::commands::run::log_event::{LogEvent, StopReason};
 use crate::commands::run::readiness::Readiness;
+use crate::commands::run::termination::{ChildExit, Rejection, Termination};
 
 /// The maximum time between checks until the first check passes.
 const STARTING_INTERVAL: Duration = Duration::from_millis(250);
@@ -32,11 +34,11 @@ const REASON_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The time limit of the deregistration. If the deregistration takes longer, the lease expires by
 /// itself.
-pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Added to the time limit of a drain. The answer with the callers that have not acked arrives only
 /// after that limit.
-const DRAIN_ANSWER_WITHIN: Duration = Duration::from_millis(500);
+const DRAIN_RESPONSE_GRACE: Duration = Duration::from_millis(500);
 
 /// The time between two counts of the open connections.
 const COUNT_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,17 +47,17 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(100);
 enum State {
     /// The program runs, and is registered as STARTING. Its check has not passed yet.
     Starting {
-        until: Moment,
+        until: Elapsed,
     },
     /// The check has passed.
     Serving,
     /// The instance is DRAINING, and the supervisor waits for the callers to ack that.
     Draining {
-        until: Moment,
+        until: Elapsed,
     },
     /// The supervisor waits for the calls in flight to end, by counting the open connections.
     Finishing {
-        until: Moment,
+        until: Elapsed,
         /// Whether all callers have acked.
         is_acked: bool,
         /// Why calls may be in flight, by the last count.
@@ -64,34 +66,34 @@ enum State {
     /// The program has received the stop signal. It is killed at `until`, which is `None` once it
     /// has been killed.
     Stopping {
-        until: Option<Moment>,
+        until: Option<Elapsed>,
     },
     /// The program has ended, and the instance is being deregistered.
-    Leaving {
-        until: Moment,
-        ending: Ending,
+    Deregistering {
+        until: Elapsed,
+        termination: Termination,
     },
-    Ended,
+    Terminated,
 }
 
 /// One supervised program.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
-    rules: Rules,
+    config: SupervisorConfig,
     state: State,
     readiness: Readiness,
     /// The time of the next check. `None` while a check runs, and when there are no more checks.
-    check_at: Option<Moment>,
+    check_at: Option<Elapsed>,
     /// The time at which the last check began.
-    checked_at: Moment,
+    checked_at: Elapsed,
     last_failure: Option<String>,
     /// The end of the certificate that the program serves, if it is due for renewal.
     certificate_expires_at: Option<SystemTime>,
     is_pending_logged: bool,
     /// From this time on, another failure of the check is sent to the registry.
-    next_reason_at: Moment,
+    next_reason_at: Elapsed,
     /// Whether an error about the desired status was logged.
-    is_trouble_logged: bool,
+    is_registry_error_logged: bool,
     desired: DesiredStatus,
     /// Whether the registry may have the instance, so that the end must wait for a deregistration.
     may_be_registered: bool,
@@ -102,20 +104,20 @@ pub(crate) struct Supervisor {
 
 impl Supervisor {
     /// Creates a supervisor. The supervisor starts the program at the first [`Input::Tick`].
-    pub(crate) fn new(rules: Rules) -> Self {
+    pub(crate) fn new(config: SupervisorConfig) -> Self {
         Self {
             state: State::Starting {
-                until: rules.start_within,
+                until: config.start_timeout,
             },
-            rules,
+            config,
             readiness: Readiness::ready(),
-            check_at: Some(Moment::ZERO),
-            checked_at: Moment::ZERO,
+            check_at: Some(Elapsed::ZERO),
+            checked_at: Elapsed::ZERO,
             last_failure: None,
             certificate_expires_at: None,
             is_pending_logged: false,
             next_reason_at: PENDING_AFTER,
-            is_trouble_logged: false,
+            is_registry_error_logged: false,
             desired: DesiredStatus::Absent,
             may_be_registered: false,
             stop_reason: None,
@@ -125,42 +127,42 @@ impl Supervisor {
     }
 
     /// Handles an input that arrived at `now`. The caller must execute the effects in their order.
-    pub(crate) fn step(&mut self, now: Moment, input: Input) -> VecDeque<Effect> {
-        if self.state == State::Ended {
+    pub(crate) fn step(&mut self, now: Elapsed, input: Input) -> VecDeque<Effect> {
+        if self.state == State::Terminated {
             return VecDeque::new();
         }
 
         match input {
             Input::Started(process) => self.on_started(process),
-            Input::NotStarted(reason) => self.on_not_started(now, reason),
+            Input::StartFailed(reason) => self.on_start_failed(now, reason),
             Input::Checked(result) => self.on_checked(now, result),
-            Input::Served(ends) => self.on_certificate_served(ends),
-            Input::Counted(result) => self.on_connections_counted(now, result),
-            Input::StopAsked => self.on_stop_asked(now),
+            Input::CertificateServed(expires_at) => self.on_certificate_served(expires_at),
+            Input::ConnectionsCounted(result) => self.on_connections_counted(now, result),
+            Input::StopRequested => self.on_stop_requested(now),
             Input::Exited(exit) => self.on_exited(now, exit),
             Input::Registry(event) => self.on_registry_event(now, event),
             Input::Tick => {}
         }
 
-        self.pass_time(now);
+        self.handle_timers(now);
         std::mem::take(&mut self.effects)
     }
 
     /// The time of the next [`Input::Tick`], if there is no earlier input.
-    pub(crate) fn next_wake(&self) -> Option<Moment> {
+    pub(crate) fn next_wake(&self) -> Option<Elapsed> {
         let deadline = match &self.state {
-            State::Draining { until } => Some(*until + DRAIN_ANSWER_WITHIN),
+            State::Draining { until } => Some(*until + DRAIN_RESPONSE_GRACE),
             State::Starting { until }
             | State::Finishing { until, .. }
-            | State::Leaving { until, .. } => Some(*until),
+            | State::Deregistering { until, .. } => Some(*until),
             State::Stopping { until } => *until,
-            State::Serving | State::Ended => None,
+            State::Serving | State::Terminated => None,
         };
         deadline.into_iter().chain(self.check_at).min()
     }
 
     /// Starts a check that is due, and handles the deadline of the current state.
-    fn pass_time(&mut self, now: Moment) {
+    fn handle_timers(&mut self, now: Elapsed) {
         if self.check_at.is_some_and(|due| due <= now) {
             self.check_at = None;
             self.checked_at = now;
@@ -169,7 +171,7 @@ impl Supervisor {
 
         match self.state.clone() {
             State::Starting { until } if until <= now => self.stop(now, StopReason::NotReady),
-            State::Draining { until } if until + DRAIN_ANSWER_WITHIN <= now => {
+            State::Draining { until } if until + DRAIN_RESPONSE_GRACE <= now => {
                 let reason = "the registry did not answer in time".to_owned();
                 self.log(LogEvent::DrainIncomplete { reason });
                 self.end_drain(now);
@@ -181,7 +183,9 @@ impl Supervisor {
                 self.end_drain(now);
             }
             State::Stopping { until: Some(until) } if until <= now => self.kill(),
-            State::Leaving { until, ending } if until <= now => self.end(ending),
+            State::Deregistering { until, termination } if until <= now => {
+                self.terminate(termination)
+            }
             _ => {}
         }
     }
@@ -193,20 +197,20 @@ impl Supervisor {
         self.log(LogEvent::Started { process });
         // If the port was already open, the instance at this address may be alive. Registering now
         // would remove it, so the registration waits until this program is ready.
-        if !self.rules.is_port_open {
+        if !self.config.is_port_open {
             self.may_be_registered = true;
             self.set_desired(DesiredStatus::Unready(String::new()));
         }
     }
 
-    fn on_not_started(&mut self, now: Moment, reason: String) {
+    fn on_start_failed(&mut self, now: Elapsed, reason: String) {
         self.log(LogEvent::StartFailed {
             reason: reason.clone(),
         });
-        self.leave(now, Ending::NotStarted(reason));
+        self.deregister(now, Termination::StartFailed(reason));
     }
 
-    fn on_checked(&mut self, now: Moment, result: Result<(), String>) {
+    fn on_checked(&mut self, now: Elapsed, result: Result<(), String>) {
         let passed = result.is_ok();
         if let Err(reason) = result {
             self.last_failure = Some(reason);
@@ -215,15 +219,15 @@ impl Supervisor {
         let interval = match self.state {
             State::Starting { .. } if passed => {
                 self.serve(now);
-                self.rules.check_interval
+                self.config.check_interval
             }
             State::Starting { .. } => {
                 self.log_pending(now);
-                self.rules.check_interval.min(STARTING_INTERVAL)
+                self.config.check_interval.min(STARTING_INTERVAL)
             }
             State::Serving => {
-                self.judge(now, passed);
-                self.rules.check_interval
+                self.update_readiness(now, passed);
+                self.config.check_interval
             }
             // The program is no longer starting or serving, so the result is ignored and no further
             // check is scheduled.
@@ -240,24 +244,25 @@ impl Supervisor {
         }
     }
 
-    fn set_unready(&mut self, now: Moment) {
+    fn set_unready(&mut self, now: Elapsed) {
         self.next_reason_at = now + REASON_INTERVAL;
         let reason = self.last_failure.clone().unwrap_or_default();
         self.set_desired(DesiredStatus::Unready(reason));
     }
 
-    fn on_certificate_served(&mut self, ends: Option<SystemTime>) {
-        if self.certificate_expires_at != ends {
-            self.certificate_expires_at = ends;
-            self.effects.push_back(Effect::ReportCertificate(ends));
-            self.log(match ends {
-                Some(ends) => LogEvent::CertificateExpiring { ends },
+    fn on_certificate_served(&mut self, expires_at: Option<SystemTime>) {
+        if self.certificate_expires_at != expires_at {
+            self.certificate_expires_at = expires_at;
+            self.effects
+                .push_back(Effect::ReportCertificate(expires_at));
+            self.log(match expires_at {
+                Some(expires_at) => LogEvent::CertificateExpiring { expires_at },
                 None => LogEvent::CertificateRenewed,
             });
         }
     }
 
-    fn log_pending(&mut self, now: Moment) {
+    fn log_pending(&mut self, now: Elapsed) {
         if !self.is_pending_logged && now >= PENDING_AFTER {
             self.is_pending_logged = true;
             let reason = self.last_failure.clone().unwrap_or_default();
@@ -265,7 +270,7 @@ impl Supervisor {
         }
     }
 
-    fn serve(&mut self, now: Moment) {
+    fn serve(&mut self, now: Elapsed) {
         self.state = State::Serving;
         self.log(LogEvent::CheckPassed { after: now });
         self.may_be_registered = true;
@@ -273,8 +278,8 @@ impl Supervisor {
     }
 
     /// Counts a check of a program that serves, and reports a change of its readiness.
-    fn judge(&mut self, now: Moment, passed: bool) {
-        if !self.readiness.take(passed, self.rules.thresholds) {
+    fn update_readiness(&mut self, now: Elapsed, passed: bool) {
+        if !self.readiness.record(passed, self.config.thresholds) {
             return;
         }
         if self.readiness.is_ready() {
@@ -282,7 +287,7 @@ impl Supervisor {
             self.set_desired(DesiredStatus::Ready);
         } else {
             self.log(LogEvent::Unready {
-                checks: self.rules.thresholds.failure_threshold.get(),
+                checks: self.config.thresholds.failure_threshold.get(),
                 reason: self.last_failure.clone().unwrap_or_default(),
             });
             self.set_unready(now);
@@ -291,55 +296,55 @@ impl Supervisor {
 
     /// Handles a stop signal. The first one begins an orderly end. Each further one skips the
     /// current wait: for the drain, for the exit of the program, or for the deregistration.
-    fn on_stop_asked(&mut self, now: Moment) {
-        let is_repeated = self.stop_reason == Some(StopReason::Asked);
+    fn on_stop_requested(&mut self, now: Elapsed) {
+        let is_repeated = self.stop_reason == Some(StopReason::Requested);
         match self.state.clone() {
             State::Draining { .. } | State::Finishing { .. } if is_repeated => {
                 self.log(LogEvent::DrainSkipped);
-                self.stop(now, StopReason::Asked);
+                self.stop(now, StopReason::Requested);
             }
             State::Stopping { until: Some(_) } if is_repeated => self.kill(),
-            State::Leaving { ending, .. } if is_repeated => self.end(ending),
-            _ => self.wind_up(now, StopReason::Asked),
+            State::Deregistering { termination, .. } if is_repeated => self.terminate(termination),
+            _ => self.begin_shutdown(now, StopReason::Requested),
         }
     }
 
     /// Begins an orderly end. A program that serves is drained first.
-    fn wind_up(&mut self, now: Moment, reason: StopReason) {
+    fn begin_shutdown(&mut self, now: Elapsed, reason: StopReason) {
         match self.state {
             State::Starting { .. } => self.stop(now, reason),
             State::Serving => {
                 self.log(LogEvent::Draining {
-                    why: reason.clone(),
-                    within: self.rules.drain_within,
+                    cause: reason.clone(),
+                    timeout: self.config.drain_timeout,
                 });
                 self.stop_reason = Some(reason);
                 self.check_at = None;
                 self.set_desired(DesiredStatus::Draining);
                 self.state = State::Draining {
-                    until: now + self.rules.drain_within,
+                    until: now + self.config.drain_timeout,
                 };
             }
             State::Draining { .. }
             | State::Finishing { .. }
             | State::Stopping { .. }
-            | State::Leaving { .. } => {
+            | State::Deregistering { .. } => {
                 self.stop_reason = Some(reason);
             }
-            State::Ended => {}
+            State::Terminated => {}
         }
     }
 
-    fn stop(&mut self, now: Moment, reason: StopReason) {
+    fn stop(&mut self, now: Elapsed, reason: StopReason) {
         self.log(LogEvent::Stopping {
-            why: reason.clone(),
-            within: self.rules.stop_within,
+            cause: reason.clone(),
+            timeout: self.config.stop_timeout,
         });
         self.stop_reason = Some(reason);
         self.check_at = None;
         self.effects.push_back(Effect::Stop);
         self.state = State::Stopping {
-            until: Some(now + self.rules.stop_within),
+            until: Some(now + self.config.stop_timeout),
         };
     }
 
@@ -349,18 +354,20 @@ impl Supervisor {
         self.state = State::Stopping { until: None };
     }
 
-    fn on_registry_event(&mut self, now: Moment, event: RegistryEvent) {
+    fn on_registry_event(&mut self, now: Elapsed, event: RegistryEvent) {
         match event {
             RegistryEvent::Announced => self.log(LogEvent::Announced),
             RegistryEvent::Registered => self.log(LogEvent::Registered),
-            RegistryEvent::Unregistered(reason) => {
-                self.log_trouble(LogEvent::RegistrationFailed { reason });
+            RegistryEvent::RegistrationFailed(reason) => {
+                self.log_registry_error(LogEvent::RegistrationFailed { reason });
             }
-            RegistryEvent::StatusNotSent(reason) => {
-                self.log_trouble(LogEvent::StatusUpdateFailed { reason });
+            RegistryEvent::StatusUpdateFailed(reason) => {
+                self.log_registry_error(LogEvent::StatusUpdateFailed { reason });
             }
-            RegistryEvent::Away(reason) => self.log(LogEvent::RegistryUnavailable { reason }),
-            RegistryEvent::Back => self.log(LogEvent::RegistryAvailable),
+            RegistryEvent::Unavailable(reason) => {
+                self.log(LogEvent::RegistryUnavailable { reason })
+            }
+            RegistryEvent::Available => self.log(LogEvent::RegistryAvailable),
             RegistryEvent::Rejected(rejection) => {
                 self.may_be_registered = false;
                 if matches!(self.state, State::Starting { .. } | State::Serving) {
@@ -369,24 +376,24 @@ impl Supervisor {
                 }
             }
             RegistryEvent::Retired if self.stop_reason.is_none() => {
-                self.wind_up(now, StopReason::Retired);
+                self.begin_shutdown(now, StopReason::Retired);
             }
             RegistryEvent::Retired => {}
             RegistryEvent::Drained(result) => self.on_drained(now, result),
-            RegistryEvent::Left(result) => self.on_deregistered(result),
+            RegistryEvent::Deregistered(result) => self.on_deregistered(result),
         }
     }
 
     /// Logs an error, but only once for each desired status.
-    fn log_trouble(&mut self, event: LogEvent) {
-        if !self.is_trouble_logged {
-            self.is_trouble_logged = true;
+    fn log_registry_error(&mut self, event: LogEvent) {
+        if !self.is_registry_error_logged {
+            self.is_registry_error_logged = true;
             self.log(event);
         }
     }
 
     /// Handles the answer to the drain, which lists the callers that have not acked it.
-    fn on_drained(&mut self, now: Moment, result: Result<Vec<String>, String>) {
+    fn on_drained(&mut self, now: Elapsed, result: Result<Vec<String>, String>) {
         let State::Draining { until } = self.state else {
             return;
         };
@@ -403,7 +410,7 @@ impl Supervisor {
             return self.end_drain(now);
         }
         self.effects
-            .push_back(Effect::Count(self.rules.drain_delay));
+            .push_back(Effect::CountConnections(self.config.drain_delay));
         self.state = State::Finishing {
             until,
             is_acked,
@@ -411,7 +418,7 @@ impl Supervisor {
         };
     }
 
-    fn on_connections_counted(&mut self, now: Moment, result: Result<usize, String>) {
+    fn on_connections_counted(&mut self, now: Elapsed, result: Result<usize, String>) {
         let State::Finishing { is_acked, open, .. } = &mut self.state else {
             return;
         };
@@ -433,11 +440,15 @@ impl Supervisor {
         if is_first_count {
             self.log(LogEvent::RequestsInFlight { reason });
         }
-        self.effects.push_back(Effect::Count(COUNT_INTERVAL));
+        self.effects
+            .push_back(Effect::CountConnections(COUNT_INTERVAL));
     }
 
-    fn end_drain(&mut self, now: Moment) {
-        self.stop(now, self.stop_reason.clone().unwrap_or(StopReason::Asked));
+    fn end_drain(&mut self, now: Elapsed) {
+        self.stop(
+            now,
+            self.stop_reason.clone().unwrap_or(StopReason::Requested),
+        );
     }
 
     fn on_deregistered(&mut self, result: Result<(), String>) {
@@ -450,58 +461,60 @@ impl Supervisor {
             Ok(()) => LogEvent::Deregistered,
             Err(reason) => LogEvent::DeregistrationFailed { reason },
         });
-        if let State::Leaving { ending, .. } = self.state.clone() {
-            self.end(ending);
+        if let State::Deregistering { termination, .. } = self.state.clone() {
+            self.terminate(termination);
         }
     }
 
-    fn on_exited(&mut self, now: Moment, exit: ChildExit) {
-        if matches!(self.state, State::Leaving { .. }) {
+    fn on_exited(&mut self, now: Elapsed, exit: ChildExit) {
+        if matches!(self.state, State::Deregistering { .. }) {
             return;
         }
         self.log(LogEvent::Exited { exit });
 
-        let ending = match (&self.stop_reason, &self.rejection) {
-            (Some(StopReason::Rejected), Some(rejection)) => Ending::Rejected(rejection.clone()),
-            (Some(StopReason::NotReady), _) => {
-                Ending::not_ready(self.rules.start_within, self.last_failure.as_deref())
+        let termination = match (&self.stop_reason, &self.rejection) {
+            (Some(StopReason::Rejected), Some(rejection)) => {
+                Termination::Rejected(rejection.clone())
             }
-            (Some(StopReason::Retired), _) => Ending::Retired,
-            _ => Ending::Child(exit),
+            (Some(StopReason::NotReady), _) => {
+                Termination::not_ready(self.config.start_timeout, self.last_failure.as_deref())
+            }
+            (Some(StopReason::Retired), _) => Termination::Retired,
+            _ => Termination::Child(exit),
         };
-        self.leave(now, ending);
+        self.deregister(now, termination);
     }
 
     /// Deregisters the instance, after its program has ended or has failed to start.
-    fn leave(&mut self, now: Moment, ending: Ending) {
+    fn deregister(&mut self, now: Elapsed, termination: Termination) {
         self.check_at = None;
         if self.desired != DesiredStatus::Absent {
             // The exit is reported only if the program ended by itself, without being stopped.
-            let status = match (&ending, &self.stop_reason) {
-                (Ending::Child(exit), None) => DesiredStatus::Exited(*exit),
+            let status = match (&termination, &self.stop_reason) {
+                (Termination::Child(exit), None) => DesiredStatus::Exited(*exit),
                 _ => DesiredStatus::Absent,
             };
             self.set_desired(status);
         }
 
         if self.may_be_registered {
-            self.state = State::Leaving {
-                until: now + LEAVE_WITHIN,
-                ending,
+            self.state = State::Deregistering {
+                until: now + DEREGISTER_TIMEOUT,
+                termination,
             };
         } else {
-            self.end(ending);
+            self.terminate(termination);
         }
     }
 
-    fn end(&mut self, ending: Ending) {
-        self.state = State::Ended;
-        self.effects.push_back(Effect::End(ending));
+    fn terminate(&mut self, termination: Termination) {
+        self.state = State::Terminated;
+        self.effects.push_back(Effect::Terminate(termination));
     }
 
     fn set_desired(&mut self, status: DesiredStatus) {
         self.desired = status.clone();
-        self.is_trouble_logged = false;
+        self.is_registry_error_logged = false;
         self.effects.push_back(Effect::SetStatus(status));
     }
 

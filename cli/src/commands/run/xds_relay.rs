@@ -42,7 +42,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// The pause after a failed `accept`, for example while the process has too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A running relay. Dropping it closes its connections.
 #[derive(Debug)]
@@ -108,13 +108,13 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
     let mut connections = JoinSet::new();
     loop {
         let Ok((mut client, _)) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
+            sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         // Remove the tasks of closed connections, or the set would grow without limit.
         while connections.try_join_next().is_some() {}
 
-        if replicas.may_be_used_by(&client).await
+        if replicas.is_authorized(&client).await
             && let Some(mut replica) = replicas.connect().await
         {
             // An error is ignored, because without this option small messages are only delayed.
@@ -128,7 +128,7 @@ impl Replicas {
     /// Whether a client may use the relay. With TLS, a client acts with the certificate of the
     /// instance. So the client must run as the same user as this process, who can read the key
     /// anyway.
-    async fn may_be_used_by(&self, client: &TcpStream) -> bool {
+    async fn is_authorized(&self, client: &TcpStream) -> bool {
         let (Ok(client_address), Ok(relay_address)) = (client.peer_addr(), client.local_addr())
         else {
             return false;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use trimtab_server::raft::backup::data_dir::StoppedReplica;
 
-use super::described::Described;
-use super::{failure, read_file};
+use super::info::SnapshotInfo;
+use super::{read_file, to_cli_error};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -31,18 +31,18 @@ pub(super) struct InspectArgs {
 }
 
 pub(super) fn run(args: &InspectArgs, output: Output) -> Result<(), CliError> {
-    let described = match (&args.file, &args.data_dir) {
+    let info = match (&args.file, &args.data_dir) {
         (Some(file), _) => {
             let snapshot = read_file(file)?;
-            Described::file(file.display().to_string(), &snapshot)
+            SnapshotInfo::file(file.display().to_string(), &snapshot)
         }
         (None, directory) => {
             // The command line requires one of the two.
             let path = directory.clone().unwrap_or_default();
-            let directory = StoppedReplica::read(&path).map_err(failure)?;
-            Described::directory(path.display().to_string(), &directory)
+            let directory = StoppedReplica::read(&path).map_err(to_cli_error)?;
+            SnapshotInfo::directory(path.display().to_string(), &directory)
         }
     };
-    output.warnings(&described.warnings());
-    output.result(&described, Described::to_text)
+    output.warnings(&info.warnings());
+    output.result(&info, SnapshotInfo::to_text)
 }

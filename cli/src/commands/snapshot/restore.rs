@@ -8,11 +8,13 @@ use clap::Args;
 use serde::Serialize;
 use trimtab_server::config::DEFAULT_LISTEN;
 use trimtab_server::config::addresses::check_address;
-use trimtab_server::raft::backup::restore::{REVISION_JUMP, RestoreOptions, SETTLE, restore};
+use trimtab_server::raft::backup::restore::{
+    DEFAULT_SETTLE_TIME, REVISION_BUMP, RestoreOptions, restore,
+};
 use trimtab_server::raft::backup::summary::{Summary, summarize};
 
-use super::described::{Described, contents};
-use super::{failure, read_file};
+use super::info::{SnapshotInfo, contents};
+use super::{read_file, to_cli_error};
 use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 
@@ -49,7 +51,7 @@ pub(super) struct RestoreArgs {
     advertise: String,
 
     /// Added to all revisions. Must be more than the number of changes since the snapshot
-    #[arg(long, value_name = "REVISIONS", default_value_t = REVISION_JUMP, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "REVISIONS", default_value_t = REVISION_BUMP, value_parser = clap::value_parser!(u64).range(1..))]
     bump_revision: u64,
 
     // Not a doc comment, because rustdoc would treat the bracket as a link.
@@ -64,7 +66,7 @@ pub(super) struct RestoreArgs {
 
 /// The output after the restore.
 #[derive(Debug, Serialize)]
-struct Restored {
+struct RestoreReport {
     data_dir: String,
     cluster_id: String,
     replica: u64,
@@ -79,7 +81,7 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
         .map_err(|error| CliError::new(ErrorReason::InvalidArgument, error.to_string()))?;
 
     let snapshot = read_file(&args.file)?;
-    let described = Described::file(args.file.display().to_string(), &snapshot);
+    let info = SnapshotInfo::file(args.file.display().to_string(), &snapshot);
     let Summary {
         services,
         groups,
@@ -89,17 +91,17 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     let plan = RestoreOptions {
         replica_id: args.id,
         advertise: args.advertise.clone(),
-        jump: args.bump_revision,
-        settle: args.settle_time.unwrap_or(SETTLE),
+        revision_bump: args.bump_revision,
+        settle: args.settle_time.unwrap_or(DEFAULT_SETTLE_TIME),
     };
-    let founded = restore(snapshot, &args.data_dir, &plan).map_err(failure)?;
-    output.warnings(&described.warnings());
+    let cluster = restore(snapshot, &args.data_dir, &plan).map_err(to_cli_error)?;
+    output.warnings(&info.warnings());
 
-    let restored = Restored {
+    let restored = RestoreReport {
         data_dir: args.data_dir.display().to_string(),
-        cluster_id: format!("{:016x}", founded.identity.cluster_id),
+        cluster_id: format!("{:016x}", cluster.identity.cluster_id),
         replica: args.id,
-        revision: founded.revision.0,
+        revision: cluster.revision.0,
         services,
         groups,
         instances,

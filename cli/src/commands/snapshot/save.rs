@@ -9,9 +9,9 @@ use trimtab_server::raft::backup::data_dir::{Damage, StoppedReplica};
 use trimtab_server::raft::backup::format;
 use trimtab_server::raft::entry::encode_state;
 
-use super::described::Described;
-use super::failure;
+use super::info::SnapshotInfo;
 use super::target::Target;
+use super::to_cli_error;
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -61,7 +61,7 @@ pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliErr
         None => {
             let admin = match context.timeout() {
                 Some(_) => context.admin.clone(),
-                None => context.admin.clone().with_deadline(SAVE_DEADLINE),
+                None => context.admin.clone().with_timeout(SAVE_DEADLINE),
             };
             from_registry(&admin, args.allow_stale, &mut target).await?;
             None
@@ -69,17 +69,17 @@ pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliErr
     };
 
     let is_stdout = target.is_stdout();
-    let snapshot = target.finish().map_err(failure)?;
+    let snapshot = target.finish().map_err(to_cli_error)?;
 
-    let described =
-        Described::file(args.file.display().to_string(), &snapshot).with_damage(damage.as_ref());
-    context.output.warnings(&described.warnings());
+    let info =
+        SnapshotInfo::file(args.file.display().to_string(), &snapshot).with_damage(damage.as_ref());
+    context.output.warnings(&info.warnings());
     if is_stdout {
-        let text = described.to_text();
-        context.output.ended("saved", &described, text.trim_end());
+        let text = info.to_text();
+        context.output.final_report("saved", &info, text.trim_end());
         return Ok(());
     }
-    context.output.result(&described, Described::to_text)
+    context.output.result(&info, SnapshotInfo::to_text)
 }
 
 async fn from_registry(
@@ -102,9 +102,9 @@ fn from_directory(
     target: &mut Target,
 ) -> Result<Option<Damage>, CliError> {
     let replica = if allow_stale {
-        StoppedReplica::read_up_to_damage(directory).map_err(failure)?
+        StoppedReplica::read_up_to_damage(directory).map_err(to_cli_error)?
     } else {
-        StoppedReplica::read(directory).map_err(failure)?
+        StoppedReplica::read(directory).map_err(to_cli_error)?
     };
 
     let header = replica.header(now_ms());

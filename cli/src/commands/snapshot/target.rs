@@ -8,7 +8,7 @@ use trimtab_server::raft::backup::atomic_file::AtomicFile;
 use trimtab_server::raft::backup::error::BackupError;
 use trimtab_server::raft::backup::file::SnapshotFile;
 
-use super::failure;
+use super::to_cli_error;
 use crate::error::{CliError, ErrorReason};
 
 /// The destination of a snapshot. The snapshot arrives there only after it was checked completely.
@@ -41,7 +41,7 @@ impl Target {
             });
         }
 
-        let file = AtomicFile::begin(path, force).map_err(failure)?;
+        let file = AtomicFile::create(path, force).map_err(to_cli_error)?;
         Ok(Self::File(file))
     }
 
@@ -62,7 +62,7 @@ impl Target {
 
     pub(super) fn write(&mut self, chunk: &[u8]) -> Result<(), CliError> {
         match self {
-            Self::File(file) => file.write(chunk).map_err(failure)?,
+            Self::File(file) => file.write(chunk).map_err(to_cli_error)?,
             Self::Stream { content, .. } => content.extend_from_slice(chunk),
         }
         Ok(())

@@ -12,13 +12,13 @@ use crate::output::alarm;
 use crate::output::format::format_count;
 use crate::output::rollout::has_ended;
 use crate::output::route::route_line;
-use crate::output::table::{BAD, Cell, FAINT, NOTICE, PLAIN, Table, with_command, wrapped};
+use crate::output::table::{BAD, Cell, DIM, NOTICE, PLAIN, Table, with_command, wrapped};
 
 /// The maximum number of alarms that are shown for one service.
-const ALARMS_SHOWN: usize = 3;
+const ALARMS_SHOWN_MAX: usize = 3;
 
 /// A rollout is shown for this time after its end.
-const ROLLOUT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
+const RECENT_ROLLOUT_WINDOW: Duration = Duration::from_secs(3_600);
 
 /// All services, or only the services that had instances within the last day.
 #[derive(Debug, Serialize)]
@@ -73,7 +73,7 @@ impl Listing {
             let hidden = format_count(self.hidden as u64);
             let note =
                 format!("services without instances for more than a day: {hidden}; see --all");
-            text.push_str(&wrapped("note:", FAINT, &note));
+            text.push_str(&wrapped("note:", DIM, &note));
         }
         text
     }
@@ -87,7 +87,7 @@ impl Listing {
                 ServiceHealth::Down | ServiceHealth::Degraded => BAD,
                 ServiceHealth::Starting | ServiceHealth::Unspecified => NOTICE,
                 ServiceHealth::Healthy => PLAIN,
-                ServiceHealth::Gone => FAINT,
+                ServiceHealth::Gone => DIM,
             };
             let route = status
                 .route
@@ -156,11 +156,11 @@ fn lines_below_row(status: &DescribeResponse) -> String {
         .iter()
         .filter(|alarm| alarm.likely_cause.is_empty())
         .collect();
-    for alarm in alarms.iter().take(ALARMS_SHOWN) {
+    for alarm in alarms.iter().take(ALARMS_SHOWN_MAX) {
         text.push_str(&alarm::text("  ", alarm));
     }
-    if alarms.len() > ALARMS_SHOWN {
-        let more = format!("{} more:", alarms.len() - ALARMS_SHOWN);
+    if alarms.len() > ALARMS_SHOWN_MAX {
+        let more = format!("{} more:", alarms.len() - ALARMS_SHOWN_MAX);
         let command = format!("trimtab status {}", status.service);
         text.push_str(&with_command("  and", PLAIN, &more, &command));
     }
@@ -169,7 +169,7 @@ fn lines_below_row(status: &DescribeResponse) -> String {
 
 fn is_recent(rollout: &Rollout) -> bool {
     let age = rollout.changed_at().and_then(|at| at.elapsed().ok());
-    !has_ended(rollout) || age.unwrap_or_default() < ROLLOUT_SHOWN_FOR
+    !has_ended(rollout) || age.unwrap_or_default() < RECENT_ROLLOUT_WINDOW
 }
 
 #[cfg(test)]

@@ -8,14 +8,14 @@ use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
     DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
 };
-use trimtab_registry::plural::counted;
+use trimtab_registry::plural::pluralize;
 
 use super::{error_cell, rollout_line};
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
 use crate::output::route::route_line;
 use crate::output::table::{
-    BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, with_command, wrapped,
+    BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, with_command, wrapped,
 };
 use crate::output::{alarm, route, rules};
 
@@ -44,8 +44,8 @@ fn header(status: &DescribeResponse) -> String {
     );
     let mut text = wrapped(&format!("{}:", status.service), PLAIN, &route);
     text.push_str(&rules::lines(status.route()));
-    if let Some(unusual) = route::unusual(status.route()) {
-        text.push_str(&wrapped("policy:", PLAIN, &unusual));
+    if let Some(overrides) = route::non_default_policy(status.route()) {
+        text.push_str(&wrapped("policy:", PLAIN, &overrides));
     }
 
     if let Some(rollout) = &status.rollout {
@@ -86,7 +86,7 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
             let note = format!(
                 "{} is being torn down: its instances are told to stop after its {} in flight, in {} at the latest",
                 group.name,
-                counted(format_count(group.in_flight), "call"),
+                pluralize(format_count(group.in_flight), "call"),
                 format_duration(within)
             );
             text.push_str(&wrapped("note:", NOTICE, &note));
@@ -96,7 +96,7 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
     if hidden > 0 {
         let hidden = format_count(hidden as u64);
         let note = format!("stopped groups not shown: {hidden}; see --all");
-        text.push_str(&wrapped("note:", FAINT, &note));
+        text.push_str(&wrapped("note:", DIM, &note));
     }
     text
 }
@@ -111,14 +111,14 @@ fn callers(status: &DescribeResponse) -> String {
         ),
     };
 
-    let silent_caller = status.third_party_callers.iter().find(|caller| {
+    let non_reporting_caller = status.third_party_callers.iter().find(|caller| {
         caller
             .profile
             .is_some_and(|profile| profile.lacks_load_reports)
     });
     let unreported = if status.totals.is_some_and(|totals| totals.is_scraped) {
         "note: callers report nothing, so the calls are from the instances' metrics\n".to_owned()
-    } else if let Some(caller) = silent_caller {
+    } else if let Some(caller) = non_reporting_caller {
         format!(
             "note: {} callers report nothing. Their calls and failures are NOT counted here\n",
             caller.kind
@@ -128,7 +128,9 @@ fn callers(status: &DescribeResponse) -> String {
     };
     format!(
         "{callers}; observed over {}\n{unreported}",
-        status.window().map_or(NOTHING.to_owned(), format_duration)
+        status
+            .window()
+            .map_or(PLACEHOLDER.to_owned(), format_duration)
     )
 }
 
@@ -147,7 +149,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
     let percent = |share: u32| Percent::from_basis_points(share).to_string();
     let unknown = match status.settles_within() {
         Some(_) => "settling",
-        None => NOTHING,
+        None => PLACEHOLDER,
     };
 
     for group in groups {
@@ -206,14 +208,14 @@ fn request_notes(groups: &[&GroupStatus]) -> String {
     notes
         .iter()
         .filter(|(_, groups)| !groups.is_empty())
-        .map(|(what, groups)| wrapped("note:", FAINT, &format!("{what}: {groups}")))
+        .map(|(label, groups)| wrapped("note:", DIM, &format!("{label}: {groups}")))
         .collect()
 }
 
 /// Shows, for example, "3/4" or "gone 3 h".
 pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>) -> Cell {
     match gone_for {
-        Some(gone_for) => Cell::styled(format!("gone {}", format_duration(gone_for)), FAINT),
+        Some(gone_for) => Cell::styled(format!("gone {}", format_duration(gone_for)), DIM),
         None => {
             let style = if ready < instances { NOTICE } else { PLAIN };
             let text = format!(
@@ -249,7 +251,7 @@ fn statuses(status: &DescribeResponse) -> String {
             format_count(entry.method_requests).into(),
         ]);
     }
-    table.fit_keeping_end(0, 20);
+    table.fit_keeping_suffix(0, 20);
     table.render()
 }
 
@@ -357,7 +359,7 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
         "THIS ROUTE",
     ]);
     for caller in &status.third_party_callers {
-        let follows = if !caller.nack_message.is_empty() {
+        let ack_status = if !caller.nack_message.is_empty() {
             Cell::styled("refused", BAD)
         } else if caller.revision < status.route_revision {
             Cell::styled("not yet", NOTICE)
@@ -372,7 +374,7 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
             },
             caller.replica_id.to_string().into(),
             caller.revision.to_string().into(),
-            follows,
+            ack_status,
         ]);
     }
 
@@ -395,7 +397,7 @@ fn state_cell(state: GroupState) -> Cell {
     let style = match state {
         GroupState::Active => GOOD,
         GroupState::RolledBack | GroupState::Retiring | GroupState::Unspecified => NOTICE,
-        GroupState::Dark | GroupState::TornDown | GroupState::Remote => FAINT,
+        GroupState::Dark | GroupState::TornDown | GroupState::Remote => DIM,
         GroupState::Standby => PLAIN,
     };
     Cell::styled(state.to_string(), style)
@@ -411,7 +413,7 @@ fn median_cell(group: &GroupStatus) -> Cell {
 
 pub(super) fn latency_cell(latency: Option<Duration>) -> Cell {
     latency
-        .map_or_else(|| NOTHING.to_owned(), format_latency)
+        .map_or_else(|| PLACEHOLDER.to_owned(), format_latency)
         .into()
 }
 

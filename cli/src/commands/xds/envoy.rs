@@ -12,7 +12,7 @@ use trimtab_server::adapters::xds::request_stats::config::{self as request_stats
 use trimtab_server::adapters::xds::resources::{EDGE_LISTENER, edge_filter};
 
 use super::servers::Servers;
-use super::tls::Files;
+use super::tls::TlsFiles;
 use super::{Node, is_ip, socket_address};
 use crate::args::positive_duration;
 use crate::error::{CliError, ErrorReason};
@@ -90,7 +90,7 @@ pub(super) struct EnvoyArgs {
 pub(super) fn bootstrap(
     node: &Node<'_>,
     servers: &Servers,
-    tls: Option<&Files>,
+    tls: Option<&TlsFiles>,
     services: &[String],
     args: &EnvoyArgs,
     part_of: Option<&str>,
@@ -106,7 +106,7 @@ pub(super) fn bootstrap(
             "retry_policy": { "retry_back_off": { "base_interval": "0.5s", "max_interval": "4s" } },
         } }],
     });
-    let by_ads = json!({ "resource_api_version": "V3", "ads": {} });
+    let ads_source = json!({ "resource_api_version": "V3", "ads": {} });
     let trimtab_metadata = metadata(services, args)?;
 
     let mut bootstrap = json!({
@@ -118,8 +118,8 @@ pub(super) fn bootstrap(
         },
         "dynamic_resources": {
             "ads_config": ads_config,
-            "cds_config": by_ads,
-            "lds_config": by_ads,
+            "cds_config": ads_source,
+            "lds_config": ads_source,
         },
         "cluster_manager": {
             "load_stats_config": {
@@ -175,9 +175,9 @@ fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), Cli
     let in_timeouts = args.response_timeouts.iter().map(|(service, _)| service);
     for service in in_hosts.chain(in_timeouts).flatten() {
         if !services.contains(service) {
-            let cause = format!("an option names {service}, which this Envoy does not call");
+            let message = format!("an option names {service}, which this Envoy does not call");
             return Err(
-                CliError::new(ErrorReason::InvalidArgument, cause).hint("add it to the services")
+                CliError::new(ErrorReason::InvalidArgument, message).hint("add it to the services")
             );
         }
     }
@@ -189,7 +189,7 @@ fn services_by_host<'a>(
     services: &'a [String],
     args: &'a EnvoyArgs,
 ) -> Result<BTreeMap<String, &'a String>, CliError> {
-    let invalid = |cause: String| CliError::new(ErrorReason::InvalidArgument, cause);
+    let invalid = |message: String| CliError::new(ErrorReason::InvalidArgument, message);
 
     let mut hosts = BTreeMap::new();
     for (service, host) in &args.hosts {
@@ -278,7 +278,7 @@ fn connection_limit(args: &EnvoyArgs) -> Value {
 
 /// Returns the Envoy cluster for the statistics of calls. Each export goes to the next replica, and
 /// a replica that fails gets no exports for a while.
-fn reports(servers: &Servers, tls: Option<&Files>) -> Value {
+fn reports(servers: &Servers, tls: Option<&TlsFiles>) -> Value {
     let mut cluster = registry(REPORTS, servers, tls);
     cluster["outlier_detection"] = json!({ "consecutive_5xx": 1, "max_ejection_percent": 50 });
     cluster
@@ -319,7 +319,7 @@ fn name(text: &str) -> Result<String, String> {
 
 /// The Envoy cluster of the replicas. If the connection to a replica breaks or gets no answer, the
 /// next stream goes to another replica.
-fn registry(name: &str, servers: &Servers, tls: Option<&Files>) -> Value {
+fn registry(name: &str, servers: &Servers, tls: Option<&TlsFiles>) -> Value {
     let endpoints: Vec<Value> = servers
         .0
         .iter()

@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 
 use super::Node;
-use super::tls::Files;
+use super::tls::TlsFiles;
 
 /// The client uses `to_registry` for its connection to `target`, and `to_instances` for its calls.
 pub(super) fn bootstrap(
     node: &Node<'_>,
     target: &str,
-    to_registry: Option<&Files>,
-    to_instances: Option<&Files>,
+    to_registry: Option<&TlsFiles>,
+    to_instances: Option<&TlsFiles>,
 ) -> Value {
     let credentials = match to_registry {
         Some(files) => files.channel_credentials(),

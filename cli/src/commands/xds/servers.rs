@@ -17,7 +17,7 @@ impl Servers {
     pub(super) async fn from_replicas(context: &Context) -> Result<Servers, CliError> {
         let status = context.admin.cluster_status().await?;
         let replicas = status.replicas.iter();
-        let silent: Vec<String> = replicas
+        let without_xds: Vec<String> = replicas
             .clone()
             .filter(|replica| replica.xds_address.is_empty())
             .map(|replica| replica.id.to_string())
@@ -28,14 +28,14 @@ impl Servers {
             .collect();
 
         if addresses.is_empty() {
-            let cause = "no replica answers xDS";
+            let message = "no replica answers xDS";
             let hint = "start them with `trimtab serve --xds IP:PORT`, or name them with --servers";
-            return Err(CliError::new(ErrorReason::Rejected, cause).hint(hint));
+            return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
         }
-        if !silent.is_empty() {
+        if !without_xds.is_empty() {
             context.output.warn(&format!(
                 "not in the bootstrap, as it cannot be reached or runs without --xds: replica {}",
-                silent.join(", ")
+                without_xds.join(", ")
             ));
         }
         Servers::parse(&addresses)
@@ -51,8 +51,8 @@ impl Servers {
         };
         let servers = addresses.iter().map(|address| {
             parse(address).ok_or_else(|| {
-                let cause = format!("--servers is {address:?}: expected HOST:PORT");
-                CliError::new(ErrorReason::InvalidArgument, cause)
+                let message = format!("--servers is {address:?}: expected HOST:PORT");
+                CliError::new(ErrorReason::InvalidArgument, message)
             })
         });
         Ok(Servers(servers.collect::<Result<_, _>>()?))
@@ -75,8 +75,8 @@ impl Servers {
         let mut found = BTreeSet::new();
         for (host, port) in &self.0 {
             let addresses = lookup_host((host.as_str(), *port)).await.map_err(|error| {
-                let cause = format!("cannot resolve {host}: {error}");
-                CliError::new(ErrorReason::Failed, cause)
+                let message = format!("cannot resolve {host}: {error}");
+                CliError::new(ErrorReason::Failed, message)
                     .hint("name the replicas by addresses, or all by one name, with --servers")
             })?;
             found.extend(addresses);

@@ -21,7 +21,7 @@ const CERTIFICATE_SECRET: &str = "trimtab-certificate";
 const CA_SECRET: &str = "trimtab-ca";
 
 /// The certificate of a client.
-pub(super) struct Files {
+pub(super) struct TlsFiles {
     certificate: String,
     key: String,
     ca: String,
@@ -32,20 +32,21 @@ pub(super) struct Files {
     replica_prefix: Option<String>,
 }
 
-impl Files {
+impl TlsFiles {
     /// Reads the certificate of `--tls`. Returns `None` if the client connects without TLS.
     /// `secrets` is the directory for the secrets of Envoy, by default the directory of the
     /// certificate.
     pub(super) fn from_flags(
         global: &GlobalArgs,
         secrets: Option<&Path>,
-    ) -> Result<Option<Files>, CliError> {
+    ) -> Result<Option<TlsFiles>, CliError> {
         let directory = global.tls_dir();
-        let files = directory.map(|directory| Files::read(directory, secrets.unwrap_or(directory)));
+        let files =
+            directory.map(|directory| TlsFiles::read(directory, secrets.unwrap_or(directory)));
         files.transpose()
     }
 
-    fn read(directory: &Path, secrets: &Path) -> Result<Files, CliError> {
+    fn read(directory: &Path, secrets: &Path) -> Result<TlsFiles, CliError> {
         let invalid = |error: String| CliError::new(ErrorReason::InvalidArgument, error);
         let credentials =
             Credentials::load(directory, GRACE_MAX).map_err(|error| invalid(error.to_string()))?;
@@ -58,7 +59,7 @@ impl Files {
         let path = |name: &str| -> io::Result<String> {
             Ok(absolute(directory.join(name))?.display().to_string())
         };
-        Ok(Files {
+        Ok(TlsFiles {
             certificate: path(CERTIFICATE_FILE)?,
             key: path(KEY_FILE)?,
             ca: path(CA_FILE)?,
@@ -108,8 +109,8 @@ impl Files {
             let path = self.secret_path(name);
             let text = format!("{:#}\n", json!({ "resources": [secret] }));
             replace(Path::new(&path), &text).map_err(|error| {
-                let cause = format!("cannot write {path}: {error}");
-                CliError::new(ErrorReason::Failed, cause)
+                let message = format!("cannot write {path}: {error}");
+                CliError::new(ErrorReason::Failed, message)
                     .hint("choose another directory for this file with --secrets")
             })?;
         }

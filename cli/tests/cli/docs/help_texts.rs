@@ -21,11 +21,11 @@ struct Names(BTreeSet<String>);
 #[test]
 fn commands_in_help_texts_exist() {
     let texts = help::texts();
-    let names = Names::of(&texts);
+    let names = Names::new(&texts);
     let mut wrong = Vec::new();
     for (command, text) in &texts {
-        let mistakes = names.mistakes(text).into_iter();
-        wrong.extend(mistakes.map(|mistake| format!("{command} --help: {mistake}")));
+        let errors = names.errors(text).into_iter();
+        wrong.extend(errors.map(|mistake| format!("{command} --help: {mistake}")));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 
@@ -39,14 +39,14 @@ fn commands_in_help_texts_exist() {
         "Then canary, shift,\nswitch and route refuse it.",
         "It is refused without --route.",
     ] {
-        let mistakes = names.mistakes(text);
-        let is_found = matches!(&mistakes[..], [mistake] if mistake.contains("route"));
-        assert!(is_found, "{text}: {mistakes:?}");
+        let errors = names.errors(text);
+        let is_found = matches!(&errors[..], [mistake] if mistake.contains("route"));
+        assert!(is_found, "{text}: {errors:?}");
     }
 }
 
 impl Names {
-    fn of(texts: &[(String, String)]) -> Self {
+    fn new(texts: &[(String, String)]) -> Self {
         let mut names = BTreeSet::new();
         for (command, text) in texts {
             names.extend(command.split(' ').next_back().map(str::to_owned));
@@ -58,7 +58,7 @@ impl Names {
         Self(names)
     }
 
-    fn mistakes(&self, text: &str) -> Vec<String> {
+    fn errors(&self, text: &str) -> Vec<String> {
         let (prose, examples) = text.split_once("Examples:\n").unwrap_or((text, ""));
         let prose = Vec::from_iter(prose.split_whitespace()).join(" ");
         let mut words = Vec::from_iter(flags(&prose));
@@ -86,8 +86,8 @@ impl Names {
         let unknown = words.into_iter().filter(|word| !self.0.contains(*word));
         let unknown = unknown.map(|word| format!("{word} is no command or flag"));
         let arguments = lines.iter().flat_map(|line| commands(line));
-        let refused = arguments.filter_map(|arguments| usage_error(&arguments));
-        unknown.chain(refused).collect()
+        let rejected = arguments.filter_map(|arguments| usage_error(&arguments));
+        unknown.chain(rejected).collect()
     }
 }
 

@@ -120,7 +120,7 @@ impl Caller {
 
     /// Stores only the cookie.
     pub(super) fn fetch(&mut self, address: &str, request: &str) -> Result<Value, u16> {
-        let program = if self.drops_cookies {
+        let user_agent = if self.drops_cookies {
             "ReactorNetty/1.3"
         } else {
             "Apache-HttpClient/5.6"
@@ -128,7 +128,10 @@ impl Caller {
         let response = send(
             address,
             request,
-            &format!("{JSON}user-agent: {program}\r\ncookie: {}\r\n", self.cookie),
+            &format!(
+                "{JSON}user-agent: {user_agent}\r\ncookie: {}\r\n",
+                self.cookie
+            ),
             "",
         );
         self.cookie = response

@@ -19,8 +19,8 @@ fn polls_without_cookies_are_one_caller_whose_old_list_delays_a_teardown() {
         status["third_party_callers"][0]["name"],
         "127.0.0.1, ReactorNetty"
     );
-    let refusal = registry.run(&["teardown", "catalog", "v1"]).stderr;
-    assert!(refusal.contains("have not confirmed"), "{refusal}");
+    let rejection = registry.run(&["teardown", "catalog", "v1"]).stderr;
+    assert!(rejection.contains("have not confirmed"), "{rejection}");
 }
 
 #[test]

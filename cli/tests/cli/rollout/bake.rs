@@ -4,14 +4,14 @@ use serde_json::json;
 use trimtab_tests::eventually::wait_until;
 
 use super::caller::{Caller, Faults};
-use super::{HELD, ROLLED_BACK, Releases, assert_says, only};
+use super::{HELD, ROLLED_BACK, Releases, assert_contains_in_order, only};
 
 const CATALOG: &[&str] = &["catalog"];
 
 /// Bakes v2 at 20%, expects the exit code, and returns stdout.
 #[track_caller]
 fn bake_with(faults: Faults, code: i32) -> String {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     let _caller = Caller::start(&releases, CATALOG, faults);
     releases.expect(0, "canary catalog v2 --share 20% --wait");
 
@@ -26,8 +26,8 @@ fn bake_with(faults: Faults, code: i32) -> String {
 
 #[test]
 fn healthy_release_passes() {
-    let shown = bake_with(Faults::default(), 0);
-    assert_says(&shown, &["catalog: v2 PASSED", "passes: error-rate"]);
+    let printed = bake_with(Faults::default(), 0);
+    assert_contains_in_order(&printed, &["catalog: v2 PASSED", "passes: error-rate"]);
 }
 
 #[test]
@@ -36,8 +36,8 @@ fn failing_release_is_rolled_back() {
         failed_percent: 30,
         ..Faults::default()
     };
-    let said = ["error-rate WORSE", "trimtab canary catalog v2 --retry"];
-    assert_says(&bake_with(faults, ROLLED_BACK), &said);
+    let output = ["error-rate WORSE", "trimtab canary catalog v2 --retry"];
+    assert_contains_in_order(&bake_with(faults, ROLLED_BACK), &output);
 }
 
 #[test]
@@ -46,14 +46,14 @@ fn hotfix_for_a_failing_release_passes() {
         control_failed_percent: 30,
         ..Faults::default()
     };
-    let shown = bake_with(faults, 0);
-    assert_says(&shown, &["A rollback may do harm"]);
-    assert!(!shown.contains("trimtab rollback"), "{shown}");
+    let printed = bake_with(faults, 0);
+    assert_contains_in_order(&printed, &["A rollback may do harm"]);
+    assert!(!printed.contains("trimtab rollback"), "{printed}");
 }
 
 #[test]
 fn rollback_to_a_failing_release_warns() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "canary catalog v2 --share 20%");
     let faults = Faults {
         control_failed_percent: 30,
@@ -72,7 +72,7 @@ fn rollback_to_a_failing_release_warns() {
 
 #[test]
 fn failed_bake_keeps_the_way_back_without_an_alarm() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "canary catalog v2 --share 20%");
     let faults = Faults {
         failed_percent: 1,
@@ -83,20 +83,20 @@ fn failed_bake_keeps_the_way_back_without_an_alarm() {
     releases.expect_error(1, "rejected", "switch catalog v2");
 
     releases.expect(0, "switch catalog v2 --force");
-    let refused = releases.expect(1, "teardown catalog v1 --dry-run");
-    assert_says(&refused.stderr, &["its latest bake didn't pass"]);
+    let rejected = releases.expect(1, "teardown catalog v1 --dry-run");
+    assert_contains_in_order(&rejected.stderr, &["its latest bake didn't pass"]);
 }
 
 #[test]
 fn release_without_calls_does_not_pass() {
-    let releases = Releases::of(CATALOG);
-    let refused = releases.expect(1, "bake catalog v2 --for 1s");
-    assert_says(&refused.stderr, &["trimtab canary catalog v2"]);
+    let releases = Releases::new(CATALOG);
+    let rejected = releases.expect(1, "bake catalog v2 --for 1s");
+    assert_contains_in_order(&rejected.stderr, &["trimtab canary catalog v2"]);
 
     releases.expect(0, "canary catalog v2");
     releases.expect(HELD, "bake catalog v2 --for 1s");
     let joined = releases.expect(HELD, "bake catalog v2 --for 1s --if-no-data continue");
-    assert_says(&joined.stderr, &["--replace"]);
+    assert_contains_in_order(&joined.stderr, &["--replace"]);
     releases.expect(
         0,
         "bake catalog v2 --for 1s --if-no-data continue --replace",
@@ -105,22 +105,22 @@ fn release_without_calls_does_not_pass() {
 
 #[test]
 fn release_with_all_calls_is_not_its_own_baseline() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "switch catalog v2");
     let _caller = Caller::start(&releases, CATALOG, Faults::default());
 
     let done = releases.expect(HELD, "bake catalog v2 --for 6s");
-    assert_says(&done.stdout, &["needs a baseline"]);
+    assert_contains_in_order(&done.stdout, &["needs a baseline"]);
     releases.expect_error(1, "rejected", "teardown catalog --replaced-by v2");
 }
 
 #[test]
 fn moving_traffic_away_is_not_blocked_and_ends_the_bake() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     for change in ["shift catalog v1=90 v2=10", "rollback catalog v2"] {
         releases.expect(0, "canary catalog v2 --share 20% --force");
         let job = releases.job("bake catalog v2 --for 10m --output json", None);
-        job.until_said("v2 bakes at 20%");
+        job.wait_for_stderr("v2 bakes at 20%");
 
         releases.expect(0, change);
         job.expect(ROLLED_BACK);
@@ -130,12 +130,12 @@ fn moving_traffic_away_is_not_blocked_and_ends_the_bake() {
 
 #[test]
 fn bake_with_other_options_runs_after_the_one_it_joins() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "canary catalog v2 --share 20%");
     let first = releases.job("bake catalog v2 --for 10m --ignore latency", None);
-    first.until_said("v2 bakes at 20%");
+    first.wait_for_stderr("v2 bakes at 20%");
     let second = releases.job("bake catalog v2 --for 1s", None);
-    second.until_said("has other options");
+    second.wait_for_stderr("has other options");
 
     releases.expect(0, "rollout promote catalog v2");
     first.expect(0);
@@ -144,7 +144,7 @@ fn bake_with_other_options_runs_after_the_one_it_joins() {
 
 #[test]
 fn teardown_removes_every_replaced_release_after_the_switch() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "shift catalog v1=50 v2=50");
     releases.expect(0, "canary catalog v3 --share 20%");
     releases.expect_error(1, "rejected", "teardown catalog --replaced-by v3");

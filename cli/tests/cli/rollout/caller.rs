@@ -24,7 +24,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// The calls to each service in one report.
 const REQUESTS: u32 = 2_000;
 
-const USUAL_LATENCY: Duration = Duration::from_millis(20);
+const BASE_LATENCY: Duration = Duration::from_millis(20);
 
 /// What the caller reports about v2 of `catalog`, and whether it confirms routes.
 #[derive(Clone, Copy, Default)]
@@ -75,15 +75,15 @@ async fn report(endpoint: String, services: &[&str], faults: Faults) {
     }
     let client = DiscoveryClient::connect(format!("http://{endpoint}")).await;
     let requested = UnboundedReceiverStream::new(receiver);
-    let mut answers = client.unwrap().watch(requested).await.unwrap().into_inner();
+    let mut responses = client.unwrap().watch(requested).await.unwrap().into_inner();
     let mut routes = BTreeMap::new();
     let mut ticks = interval(REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            answer = answers.message() => {
-                let Ok(Some(answer)) = answer else { return };
-                let Some(Answer::View(update)) = answer.kind else { continue };
+            response = responses.message() => {
+                let Ok(Some(response)) = response else { return };
+                let Some(Answer::View(update)) = response.kind else { continue };
                 routes.insert(update.service.clone(), decode(&update).unwrap().route().clone());
                 if !faults.sends_no_acks {
                     send(Ask::Ack(Ack { service: update.service, revision: update.revision }));
@@ -99,13 +99,13 @@ fn loads(routes: &BTreeMap<String, Route>, faults: Faults) -> LoadReports {
     for (service, route) in routes {
         for weight in &route.weights {
             let is_faulty = service == "catalog" && weight.group == "v2";
-            let of_control = Faults {
+            let control_faults = Faults {
                 failed_percent: faults.control_failed_percent,
                 ..Faults::default()
             };
-            let faults = if is_faulty { faults } else { of_control };
+            let faults = if is_faulty { faults } else { control_faults };
             let requests = REQUESTS * weight.basis_points / 10_000;
-            let latency = USUAL_LATENCY + faults.added_latency;
+            let latency = BASE_LATENCY + faults.added_latency;
             let mut latency_buckets = vec![0; bucket(latency)];
             latency_buckets.push(requests);
             let counts = vec![RequestCount {

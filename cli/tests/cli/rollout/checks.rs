@@ -3,18 +3,18 @@
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Signal;
 
-use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only};
+use super::{HELD, ROLLED_BACK, Releases, TIMED_PLAN, assert_contains_in_order, only};
 
 /// A check that runs until it is stopped, or for a minute.
-const HANGS: &str = "trap 'touch stopped; exit 1' TERM; echo running; sleep 60 & wait";
+const HANGING_CHECK: &str = "trap 'touch stopped; exit 1' TERM; echo running; sleep 60 & wait";
 
 fn start() -> String {
-    format!("rollout start catalog v2 {BY_TIME}")
+    format!("rollout start catalog v2 {TIMED_PLAN}")
 }
 
 #[test]
 fn check_runs_after_each_step_and_its_output_stays_out_of_the_json() {
-    let releases = Releases::of(&["catalog"]);
+    let releases = Releases::new(&["catalog"]);
     let check = "echo $TRIMTAB_ROLLOUT_ID $TRIMTAB_ROLLOUT_SERVICES $TRIMTAB_ROLLOUT_CANARIES \
                  $TRIMTAB_ROLLOUT_SHARE";
     let job = releases.job(&(start() + " --output json"), Some(check));
@@ -27,31 +27,31 @@ fn check_runs_after_each_step_and_its_output_stays_out_of_the_json() {
         .stderr
         .lines()
         .partition(|line| line.starts_with('{'));
-    assert_says(&output.join("\n"), &[&checks]);
-    assert_says(&events.join("\n"), &[r#"{"progress":"#, "at 10%"]);
+    assert_contains_in_order(&output.join("\n"), &[&checks]);
+    assert_contains_in_order(&events.join("\n"), &[r#"{"progress":"#, "at 10%"]);
 }
 
 #[test]
 fn failed_check_rolls_back() {
-    let releases = Releases::of(&["catalog"]);
+    let releases = Releases::new(&["catalog"]);
     let job = releases.job(
         &start(),
         Some("[ $TRIMTAB_ROLLOUT_SHARE = 10% ] || { echo too few orders >&2; exit 3; }"),
     );
-    let shown = [
+    let printed = [
         "ROLLED BACK",
         "the check at 50% failed with exit status: 3",
         "| too few orders",
     ];
-    assert_says(&job.expect(ROLLED_BACK).stdout, &shown);
+    assert_contains_in_order(&job.expect(ROLLED_BACK).stdout, &printed);
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
 #[test]
 fn rollback_stops_the_check_and_ends_the_wait() {
-    let releases = Releases::of(&["catalog"]);
-    let mut job = releases.job(&start(), Some(HANGS));
-    job.until_said("running");
+    let releases = Releases::new(&["catalog"]);
+    let mut job = releases.job(&start(), Some(HANGING_CHECK));
+    job.wait_for_stderr("running");
     releases.expect(0, "rollback catalog");
     assert_eq!(job.process.wait().code(), Some(ROLLED_BACK));
     wait_until("the end of the check", || {
@@ -61,13 +61,13 @@ fn rollback_stops_the_check_and_ends_the_wait() {
 
 #[test]
 fn new_job_takes_over_the_check_of_one_that_ended() {
-    let releases = Releases::of(&["catalog"]);
-    let job = releases.job(&start(), Some(HANGS));
-    job.until_said("running");
+    let releases = Releases::new(&["catalog"]);
+    let job = releases.job(&start(), Some(HANGING_CHECK));
+    job.wait_for_stderr("running");
     let watcher = releases.job("rollout wait catalog", None);
-    watcher.until_said("PAUSED at 10%");
+    watcher.wait_for_stderr("PAUSED at 10%");
     job.process.signal(Signal::TERM);
-    assert_says(
+    assert_contains_in_order(
         &job.expect(HELD).stderr,
         &["rollout wait catalog v2 --check"],
     );
@@ -79,17 +79,17 @@ fn new_job_takes_over_the_check_of_one_that_ended() {
 
 #[test]
 fn check_is_refused_for_a_rollout_without_checks() {
-    let releases = Releases::of(&["catalog"]);
+    let releases = Releases::new(&["catalog"]);
     releases.expect(0, "rollout start catalog v2");
     for command in ["start catalog v2", "wait catalog"] {
-        let refused = releases.expect(1, &format!("rollout {command} --check true"));
-        assert_says(&refused.stderr, &["started without --check"]);
+        let rejected = releases.expect(1, &format!("rollout {command} --check true"));
+        assert_contains_in_order(&rejected.stderr, &["started without --check"]);
     }
 }
 
 #[test]
 fn check_can_ask_again_and_knows_the_control_and_the_start_of_the_step() {
-    let releases = Releases::of(&["catalog"]);
+    let releases = Releases::new(&["catalog"]);
     let check = "[ $TRIMTAB_ROLLOUT_STEP_SECONDS -ge 4 ] || exit 75; \
                  echo against $TRIMTAB_ROLLOUT_CONTROLS; \
                  age=$(($(date +%s) - TRIMTAB_ROLLOUT_STEP_START)); [ $age -ge 4 ] && [ $age -lt 100 ]";
@@ -99,14 +99,14 @@ fn check_can_ask_again_and_knows_the_control_and_the_start_of_the_step() {
 
 #[test]
 fn check_without_an_answer_pauses_and_one_without_a_job_raises_an_alarm() {
-    let releases = Releases::of(&["catalog"]);
+    let releases = Releases::new(&["catalog"]);
     let start = start() + " --check-timeout 3s";
     for (check, reason) in [
         ("./missing", "could not be started"),
         ("sleep 60", "had no answer within 3 s"),
     ] {
         let paused = releases.job(&start, Some(check)).expect(HELD);
-        assert_says(&paused.stdout, &["PAUSED at 10%", reason]);
+        assert_contains_in_order(&paused.stdout, &["PAUSED at 10%", reason]);
         releases.expect(0, "rollout resume catalog");
     }
     releases.registry.until(&["status", "catalog"], |status| {
@@ -116,9 +116,9 @@ fn check_without_an_answer_pauses_and_one_without_a_job_raises_an_alarm() {
 
 #[test]
 fn unknown_name_of_a_signal_is_refused_with_the_known_ones() {
-    let refused = Releases::of(&["catalog"]).expect(2, "rollout start catalog v2 --ignore speed");
-    assert_says(
-        &refused.stderr,
+    let rejected = Releases::new(&["catalog"]).expect(2, "rollout start catalog v2 --ignore speed");
+    assert_contains_in_order(
+        &rejected.stderr,
         &["error-rate, success-rate, responses", "speed"],
     );
 }

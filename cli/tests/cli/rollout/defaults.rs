@@ -5,15 +5,15 @@ use std::fs;
 use serde_json::json;
 
 use super::caller::{Caller, Faults};
-use super::{BY_TIME, Releases, assert_says, only};
+use super::{Releases, TIMED_PLAN, assert_contains_in_order, only};
 
 const CATALOG: &[&str] = &["catalog"];
 
 #[test]
 fn commands_wait_without_a_terminal() {
-    let releases = Releases::of(CATALOG);
-    let start = format!("rollout start catalog v2 {BY_TIME}");
-    assert_says(&releases.job(&start, None).expect(0).stdout, &["SHIPPED"]);
+    let releases = Releases::new(CATALOG);
+    let start = format!("rollout start catalog v2 {TIMED_PLAN}");
+    assert_contains_in_order(&releases.job(&start, None).expect(0).stdout, &["SHIPPED"]);
     assert_eq!(releases.weights("catalog"), only("v2"));
 
     let faults = Faults {
@@ -29,7 +29,7 @@ fn commands_wait_without_a_terminal() {
 
 #[test]
 fn canary_without_a_share_gets_at_most_a_tenth() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "canary catalog v2");
     assert_eq!(
         releases.weights("catalog"),
@@ -39,7 +39,7 @@ fn canary_without_a_share_gets_at_most_a_tenth() {
 
 #[test]
 fn steps_may_end_with_all_calls() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "rollout start catalog v2 --steps 10,50,100");
     let plan = &releases.rollout()["plan"];
     assert_eq!(plan["steps_basis_points"], json!([1_000, 5_000]));
@@ -47,8 +47,8 @@ fn steps_may_end_with_all_calls() {
 
 #[test]
 fn flag_overrules_the_plan_file() {
-    let releases = Releases::of(CATALOG);
-    let file = releases.registry.beside("plan.toml");
+    let releases = Releases::new(CATALOG);
+    let file = releases.registry.temp_path("plan.toml");
     let text = "steps = [5, 50]\nstep_time = '2m'\nbake = '15m'\nignore = ['response-size']\n";
     fs::write(&file, text).unwrap();
 
@@ -68,7 +68,7 @@ fn flag_overrules_the_plan_file() {
 
 #[test]
 fn signal_flags_become_typed_plan_rules() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     let start = "rollout start catalog v2 --threshold latency=1.5x,cpu=+2ms,error-rate=+0.5%,response-size=+9 \
                  --ignore success-rate:/shop.Cart/Get --counter must-not-fall=orders_total";
     releases.expect(0, start);
@@ -93,26 +93,26 @@ fn signal_flags_become_typed_plan_rules() {
 
 #[test]
 fn plan_file_with_a_mistake_changes_nothing() {
-    let releases = Releases::of(CATALOG);
-    let file = releases.registry.beside("plan.toml");
-    let mistakes = [
+    let releases = Releases::new(CATALOG);
+    let file = releases.registry.temp_path("plan.toml");
+    let errors = [
         ("step = '5%'", "unknown key `step`"),
         ("force = true", "unknown key `force`"),
         ("bake = 'soon'", "invalid value 'soon'"),
         ("bake = ", "line 1"),
     ];
 
-    for (text, problem) in mistakes {
+    for (text, problem) in errors {
         fs::write(&file, text).unwrap();
-        let refused = releases.expect(2, &format!("rollout start catalog v2 --plan {file}"));
-        assert_says(&refused.stderr, &["plan.toml", problem]);
+        let rejected = releases.expect(2, &format!("rollout start catalog v2 --plan {file}"));
+        assert_contains_in_order(&rejected.stderr, &["plan.toml", problem]);
     }
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
 
 #[test]
 fn teardown_keeps_the_way_back_while_the_new_release_fails() {
-    let releases = Releases::of(CATALOG);
+    let releases = Releases::new(CATALOG);
     releases.expect(0, "switch catalog v2");
     let faults = Faults {
         failed_percent: 30,
@@ -120,13 +120,13 @@ fn teardown_keeps_the_way_back_while_the_new_release_fails() {
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
 
-    let refused = releases.expect(1, "teardown catalog v1 --idle-for 1s --wait");
-    let said = [
+    let rejected = releases.expect(1, "teardown catalog v1 --idle-for 1s --wait");
+    let output = [
         "30.0% of the",
         "trimtab rollback catalog v2",
         "--ignore-alarms",
     ];
-    assert_says(&refused.stderr, &said);
+    assert_contains_in_order(&rejected.stderr, &output);
 
     // A rollback does not return to v3, and the flag does not allow the release with weight.
     releases.expect(0, "teardown catalog v3 --idle-for 1s --wait");

@@ -9,7 +9,7 @@ use trimtab_tests::eventually::wait_at_most;
 use trimtab_tests::process::{Process, log_file, user_command};
 use trimtab_tests::registry::Registry;
 
-use super::{ROLLED_BACK, Releases, assert_says, only, words};
+use super::{ROLLED_BACK, Releases, assert_contains_in_order, only, split_args};
 use crate::process::{TRIMTAB, start_registry};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/deploy-scripts.md");
@@ -40,19 +40,19 @@ impl Deploy {
 
         let serve = |group: &str, faults: &str| {
             let line = format!("demo server catalog {group} {group} --instances 2 {faults}");
-            let server = registry.start_command(&words(&line));
-            registry.print(&["wait", "catalog", group, "--ready", "2", "--timeout", "1m"]);
+            let server = registry.start_command(&split_args(&line));
+            registry.stdout(&["wait", "catalog", group, "--ready", "2", "--timeout", "1m"]);
             server
         };
         let old = serve("v1", "");
         let new = serve("v2", faults);
 
         let line = format!("demo caller catalog --rate {REQUESTS_PER_SECOND}");
-        let caller = registry.start_command(&words(&line));
+        let caller = registry.start_command(&split_args(&line));
         // The caller prints a line for each call.
         caller.line();
-        let began = Instant::now();
-        while began.elapsed() < BASELINE {
+        let started = Instant::now();
+        while started.elapsed() < BASELINE {
             caller.line();
         }
 
@@ -97,8 +97,8 @@ fn start_script(registry: &Registry, directory: &Path) -> Process {
         .replace("--for 10m", &bake)
         .replace("--for 30m", &bake);
 
-    let programs = Path::new(TRIMTAB).parent().unwrap().display();
-    let script = format!("exec >&2\nPATH={programs}:$PATH\n{script}");
+    let bin_dir = Path::new(TRIMTAB).parent().unwrap().display();
+    let script = format!("exec >&2\nPATH={bin_dir}:$PATH\n{script}");
     let mut command = user_command("sh", &["-c", &script]);
     command
         .env("TRIMTAB_ENDPOINTS", registry.endpoints())
@@ -110,7 +110,7 @@ fn start_script(registry: &Registry, directory: &Path) -> Process {
 fn healthy_release_ships_and_the_old_one_is_torn_down() {
     let mut deploy = Deploy::start("");
     let output = deploy.expect(0, "v2");
-    assert_says(&output, &["v2 PASSED", "v2 PASSED"]);
+    assert_contains_in_order(&output, &["v2 PASSED", "v2 PASSED"]);
 
     deploy.registry.until(&["resolve", "catalog"], |view| {
         let mut instances = view["instances"].as_array().unwrap().iter();
@@ -118,7 +118,7 @@ fn healthy_release_ships_and_the_old_one_is_torn_down() {
     });
 
     deploy.script = start_script(&deploy.registry, deploy.directory.path());
-    assert_says(
+    assert_contains_in_order(
         &deploy.expect(0, "v2"),
         &["already baked", "nothing to tear down"],
     );
@@ -126,7 +126,7 @@ fn healthy_release_ships_and_the_old_one_is_torn_down() {
 
 #[test]
 fn stale_job_changes_nothing() {
-    let releases = Releases::of(&["catalog"]);
+    let releases = Releases::new(&["catalog"]);
     releases.expect(0, "switch catalog v2");
     releases.expect(0, "switch catalog v3");
 
@@ -139,14 +139,14 @@ fn stale_job_changes_nothing() {
 #[test]
 fn failing_release_is_rolled_back() {
     let output = Deploy::start("--fail 20%").expect(ROLLED_BACK, "v1");
-    assert_says(&output, &["error-rate WORSE"]);
+    assert_contains_in_order(&output, &["error-rate WORSE"]);
     assert!(!output.contains("v2 PASSED"), "{output}");
 }
 
 #[test]
 fn release_that_lost_a_field_is_rolled_back() {
     let output = Deploy::start("--no-title 100%").expect(ROLLED_BACK, "v1");
-    assert_says(&output, &["responses WORSE"]);
+    assert_contains_in_order(&output, &["responses WORSE"]);
     assert!(!output.contains("v2 PASSED"), "{output}");
 }
 
@@ -162,7 +162,7 @@ fn release_that_gets_slow_after_the_switch_is_rolled_back() {
 
     deploy.new.send_line("--slow 1500");
     let output = deploy.expect(ROLLED_BACK, "v1");
-    assert_says(
+    assert_contains_in_order(
         &output,
         &["v2 PASSED", "STEPPED BACK to 90%", "ROLLED BACK"],
     );

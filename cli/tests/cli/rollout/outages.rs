@@ -4,7 +4,7 @@ use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::harness::Harness;
 
-use super::{Job, assert_says, words};
+use super::{Job, assert_contains_in_order, split_args};
 use crate::process::{TRIMTAB, start};
 
 /// Passes when a file has the name of the share. Fails after two minutes without it.
@@ -17,7 +17,7 @@ fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_kille
     let endpoints = registry.endpoints();
     let _instances = ["v1 127.0.0.1:9001", "v2 127.0.0.1:9002"].map(|instance| {
         let register = format!("register catalog {instance} --endpoints {endpoints}");
-        let instance = start(&words(&register));
+        let instance = start(&split_args(&register));
         instance.line();
         instance
     });
@@ -25,13 +25,13 @@ fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_kille
     let rollout = format!("rollout start catalog v2 {plan}");
     let job = Job::start(&endpoints, &rollout, Some(GATE));
 
-    job.until_said("v2 at 5%");
+    job.wait_for_stderr("v2 at 5%");
     registry.launch(registry.leader());
     job.touch("5%");
 
     // The result of this check must wait for the registry.
-    job.until_said("the check at 10% begins");
-    let said_before = job.stderr().matches("Still waiting").count();
+    job.wait_for_stderr("the check at 10% begins");
+    let earlier_stderr = job.stderr().matches("Still waiting").count();
     for id in 1..=3 {
         registry.kill(id);
     }
@@ -39,15 +39,15 @@ fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_kille
     job.touch("50%");
     registry.launch(1);
     wait_until("a warning about the quorum", || {
-        (job.stderr().matches("Still waiting").count() > said_before).then_some(())
+        (job.stderr().matches("Still waiting").count() > earlier_stderr).then_some(())
     });
     registry.launch(2);
     registry.launch(3);
 
     let shipped = job.expect(0);
     let checks = ["at 5% passed", "at 10% passed", "at 50% passed"];
-    assert_says(&shipped.stderr, &checks);
-    let history = registry.run(&words("history catalog --output json"));
+    assert_contains_in_order(&shipped.stderr, &checks);
+    let history = registry.run(&split_args("history catalog --output json"));
     let history = history.json();
     let changes = history.as_array().unwrap().iter().rev();
     let moves = changes.filter(|change| !change["before"].is_null());

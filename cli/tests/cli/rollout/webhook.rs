@@ -11,7 +11,7 @@ use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::harness::Harness;
 use trimtab_tests::process::{Process, user_command};
 
-use super::{BY_TIME, Job, ROLLED_BACK, assert_says, words};
+use super::{Job, ROLLED_BACK, TIMED_PLAN, assert_contains_in_order, split_args};
 use crate::process::{TRIMTAB, run, start, trimtab};
 
 const PYTHON: &str = concat!(
@@ -25,14 +25,14 @@ const KEY: &str = "whsec_YSBrZXkgdGhhdCBvbmx5IHRoaXMgdGVzdCB1c2Vz";
 fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = temporary.path().join("files");
-    let made = run(&[
+    let created = run(&[
         "cert",
         "cluster",
         "127.0.0.1",
         "--out",
         directory.to_str().unwrap(),
     ]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     let mut receiver = user_command(PYTHON, &[RECEIVER, KEY]);
     receiver.current_dir(&directory);
     let receiver = Process::start_with_lines("the receiver (run .ci/install)", receiver);
@@ -66,13 +66,13 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
         registry.launch_with(
             id,
             replica,
-            &words("--webhook-url-file url --webhook-key-file key"),
+            &split_args("--webhook-url-file url --webhook-key-file key"),
         );
     }
     registry.leader();
     let endpoints = registry.endpoints();
     let _instances = ["v1 127.0.0.1:9001 --id a", "v2 127.0.0.1:9002"].map(|instance| {
-        let instance = start(&words(&format!(
+        let instance = start(&split_args(&format!(
             "register catalog {instance} -e {endpoints}"
         )));
         instance.line();
@@ -80,7 +80,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
     });
     let job = Job::start(
         &endpoints,
-        &format!("rollout start catalog v2 {BY_TIME}"),
+        &format!("rollout start catalog v2 {TIMED_PLAN}"),
         Some("echo a secret; false"),
     );
     let first = next("rollout.started", "hang");
@@ -90,7 +90,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
     registry.kill(registry.leader());
     assert_eq!(next("rollout.started", "204")["id"], first["id"]);
     let last = next("rollout.rolled_back", "204");
-    assert_says(
+    assert_contains_in_order(
         last["text"].as_str().unwrap(),
         &["catalog v2 was rolled back at 10%"],
     );
@@ -101,7 +101,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
         ("drain catalog a --force", "alarm.firing"),
         ("undrain catalog a", "alarm.resolved"),
     ] {
-        let done = registry.run(&words(&format!("instance {command}")));
+        let done = registry.run(&split_args(&format!("instance {command}")));
         assert_eq!(done.code, Some(0), "{}", done.stderr);
         assert_eq!(next(kind, "204")["data"]["alarm"]["kind"], "service_down");
     }
@@ -109,14 +109,14 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
 
 /// Answers each request with the next of these statuses, which may be followed by headers. Returns
 /// its URL, and the head and the body of each request.
-fn scripted_receiver(answers: &'static [&str]) -> (String, mpsc::Receiver<(String, Value)>) {
+fn scripted_receiver(responses: &'static [&str]) -> (String, mpsc::Receiver<(String, Value)>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (url, (sender, requests)) = (
         format!("http://{}/", listener.local_addr().unwrap()),
         mpsc::channel(),
     );
     std::thread::spawn(move || {
-        for (answer, stream) in answers.iter().zip(listener.incoming()) {
+        for (response, stream) in responses.iter().zip(listener.incoming()) {
             let mut stream = BufReader::new(stream.unwrap());
             let lines = stream.by_ref().lines().map(Result::unwrap);
             let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
@@ -127,7 +127,7 @@ fn scripted_receiver(answers: &'static [&str]) -> (String, mpsc::Receiver<(Strin
             let _ = sender.send((head.join("\n"), serde_json::from_reader(body).unwrap()));
             write!(
                 stream.get_mut(),
-                "HTTP/1.1 {answer}\r\ncontent-length: 0\r\n\r\n"
+                "HTTP/1.1 {response}\r\ncontent-length: 0\r\n\r\n"
             )
             .unwrap();
         }
@@ -169,15 +169,15 @@ fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
     ]
     .map(|(group, address)| registry.register("catalog", group, group, address));
 
-    registry.json(&words("rollout start catalog v2"));
-    assert_says(
+    registry.json(&split_args("rollout start catalog v2"));
+    assert_contains_in_order(
         &next_text(),
         &["[east] The rollout of catalog v2 has started"],
     );
     let paused = Instant::now();
     registry.json(&["rollout", "pause", "catalog", "--reason", "<!channel> @all"]);
     let text = next_text();
-    assert_says(&text, &["is paused", "channel>"]);
+    assert_contains_in_order(&text, &["is paused", "channel>"]);
     assert!(!text.contains("<!") && !text.contains("@all"), "{text}");
     assert_eq!(next_text(), text);
     assert!(paused.elapsed() >= Duration::from_secs(3));
@@ -187,15 +187,15 @@ fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
             .to_string()
             .contains("rollout.started was dropped")
     });
-    registry.json(&words("switch catalog v3"));
-    assert_says(&next_text(), &["was taken over"]);
+    registry.json(&split_args("switch catalog v3"));
+    assert_contains_in_order(&next_text(), &["was taken over"]);
 
     registry.until(&["cluster", "status"], |status| {
         status["alarms"]
             .to_string()
             .contains("rollout.taken_over was dropped")
     });
-    assert_says(&registry.run(&["cluster", "test-webhook"]).stderr, &["401"]);
+    assert_contains_in_order(&registry.run(&["cluster", "test-webhook"]).stderr, &["401"]);
     registry.json(&["cluster", "test-webhook"]);
     assert!(!has_alarm(&registry.json(&["cluster", "status"])));
 }

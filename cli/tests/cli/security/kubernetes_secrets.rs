@@ -47,8 +47,8 @@ fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
         .launch_with(1, trimtab(&[]), &["--tls", &tls])
         .line();
     let sync = mount(sync, &path("sync"));
-    let shown = run(&["cert", "show", &sync, "--output", "json"]).json();
-    assert_eq!(shown["role"], "source/kubernetes");
+    let printed = run(&["cert", "show", &sync, "--output", "json"]).json();
+    assert_eq!(printed["role"], "source/kubernetes");
     for tls in [sync, format!("{certs}/operator")] {
         let status = run(&[
             "status",
@@ -62,11 +62,11 @@ fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
 
     // A new CA would cut the running replicas off.
     fs::remove_dir_all(path("certs/ca")).unwrap();
-    let refused = run(&command);
-    assert_eq!((refused.code, &*refused.stdout), (Some(1), ""));
+    let rejected = run(&command);
+    assert_eq!((rejected.code, &*rejected.stdout), (Some(1), ""));
     assert!(
-        refused.stderr.contains("its CA is not in"),
+        rejected.stderr.contains("its CA is not in"),
         "{}",
-        refused.stderr
+        rejected.stderr
     );
 }

@@ -47,26 +47,26 @@ fn zeros_at_the_end_of_the_log_are_reported_and_the_rest_can_be_restored() {
     registry.kill(1);
     let (data, file) = (
         registry.data_dir(1).display().to_string(),
-        registry.beside("rest.snap"),
+        registry.temp_path("rest.snap"),
     );
     let (path, mut bytes, at) = find(&data, "instance-9003");
     bytes[at - at % SECTOR_BYTES..].fill(0);
     fs::write(path, bytes).unwrap();
 
     let save = ["snapshot", "save", &file, "--data-dir", &data];
-    let refused = run(&save);
-    assert_eq!(refused.code, Some(1), "{}", refused.stdout);
+    let rejected = run(&save);
+    assert_eq!(rejected.code, Some(1), "{}", rejected.stdout);
     assert!(
-        refused.stderr.contains("--allow-stale"),
+        rejected.stderr.contains("--allow-stale"),
         "{}",
-        refused.stderr
+        rejected.stderr
     );
     let mut replica = start(&["serve", "--listen", "127.0.0.1:0", "--data-dir", &data]);
     assert_eq!(replica.wait().code(), Some(1));
 
     let saved = run(&[&save[..], &["--allow-stale"]].concat());
     assert!(saved.stderr.contains("are missing"), "{}", saved.stderr);
-    let new = registry.beside("new");
+    let new = registry.temp_path("new");
     let restored = json(&["snapshot", "restore", &file, "--data-dir", &new]);
     assert_eq!(restored["instances"], 2);
 }
@@ -79,7 +79,7 @@ fn wrong_bit_in_an_entry_that_the_snapshot_covers_does_not_prevent_a_save() {
     register(&registry, 9001..9008);
     let (data, file) = (
         registry.data_dir(1).display().to_string(),
-        registry.beside("all.snap"),
+        registry.temp_path("all.snap"),
     );
     wait_until("a snapshot", || {
         (!names(&data).contains(&"1.snapshot".to_owned())).then_some(())

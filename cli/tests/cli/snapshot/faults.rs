@@ -16,7 +16,7 @@ fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
     registry.kill(1);
     let (data, copy) = (
         registry.data_dir(1).display().to_string(),
-        registry.beside("copy.snap"),
+        registry.temp_path("copy.snap"),
     );
     let path = |name: &String| format!("{data}/{name}");
     let files = || -> Vec<(String, Vec<u8>)> {
@@ -25,17 +25,17 @@ fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
     };
     let whole = files();
     assert!(whole.len() >= 2, "there is a log and a snapshot");
-    let is_refused = || {
+    let is_rejected = || {
         let left = files();
         for arguments in [
             &["snapshot", "inspect", "--data-dir", &data][..],
             &["snapshot", "save", &copy, "--data-dir", &data],
             &["serve", "--listen", "127.0.0.1:0", "--data-dir", &data],
         ] {
-            let refused = run(arguments);
-            assert_eq!(refused.code, Some(1), "{}", refused.stderr);
-            let way_out = "run `trimtab cluster readmit ID`";
-            assert!(refused.stderr.contains(way_out), "{}", refused.stderr);
+            let rejected = run(arguments);
+            assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
+            let hint = "run `trimtab cluster readmit ID`";
+            assert!(rejected.stderr.contains(hint), "{}", rejected.stderr);
             assert!(files() == left, "{arguments:?} changed the files");
         }
     };
@@ -43,11 +43,11 @@ fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
     for (name, bytes) in needed {
         for length in [0, bytes.len() / 2, bytes.len() - 1] {
             fs::write(path(name), &bytes[..length]).unwrap();
-            is_refused();
+            is_rejected();
         }
         if name.ends_with(".snapshot") {
             fs::remove_file(path(name)).unwrap();
-            is_refused();
+            is_rejected();
         }
         fs::write(path(name), bytes).unwrap();
     }
@@ -58,13 +58,13 @@ fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
 
 #[test]
 fn damaged_snapshot_is_refused_with_the_damage() {
-    let (registry, _held) = registry();
-    let file = registry.beside("registry.snap");
+    let (registry, _registered) = registry();
+    let file = registry.temp_path("registry.snap");
     registry.json(&["snapshot", "save", &file]);
     let whole = fs::read(&file).unwrap();
-    let data = registry.beside("restored");
-    let refused = |content: &[u8]| {
-        let damaged = registry.beside("damaged.snap");
+    let data = registry.temp_path("restored");
+    let rejected = |content: &[u8]| {
+        let damaged = registry.temp_path("damaged.snap");
         fs::write(&damaged, content).unwrap();
         let inspected = run(&["snapshot", "inspect", &damaged]);
         assert_eq!(inspected.code, Some(1));
@@ -74,15 +74,15 @@ fn damaged_snapshot_is_refused_with_the_damage() {
         assert!(!Path::new(&data).exists());
         restored.stderr
     };
-    let short = refused(&whole[..whole.len() - 9]);
+    let short = rejected(&whole[..whole.len() - 9]);
     assert!(short.contains("it is damaged or incomplete"), "{short}");
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 4;
-    let flipped = refused(&flipped);
+    let flipped = rejected(&flipped);
     assert!(flipped.contains("its checksum does not match"), "{flipped}");
-    let long = refused(&[&whole[..], b"x"].concat());
+    let long = rejected(&[&whole[..], b"x"].concat());
     assert!(long.contains("it is damaged or incomplete"), "{long}");
-    let foreign = refused(b"#!/bin/sh");
+    let foreign = rejected(b"#!/bin/sh");
     assert!(foreign.contains("it is not a snapshot file"), "{foreign}");
     let missing = run(&["snapshot", "inspect", "no such file"]);
     assert!(
@@ -94,7 +94,7 @@ fn damaged_snapshot_is_refused_with_the_damage() {
 
 /// Runs a command that cannot write files longer than this many blocks, as on a full disk. Returns
 /// its exit code and its stderr.
-fn run_on_a_full_disk(blocks: u32, arguments: &[&str]) -> (Option<i32>, String) {
+fn run_with_full_disk(blocks: u32, arguments: &[&str]) -> (Option<i32>, String) {
     run_limited(&format!("trap '' XFSZ; ulimit -f {blocks}"), arguments)
 }
 
@@ -115,8 +115,8 @@ fn run_limited(limits: &str, arguments: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn full_disk_leaves_no_partial_file() {
-    let (registry, _held) = registry();
-    let directory = registry.beside("disk");
+    let (registry, _registered) = registry();
+    let directory = registry.temp_path("disk");
     fs::create_dir(&directory).unwrap();
     let file = format!("{directory}/registry.snap");
     let save = [
@@ -126,7 +126,7 @@ fn full_disk_leaves_no_partial_file() {
         "--endpoints",
         &registry.endpoints(),
     ];
-    let (code, stderr) = run_on_a_full_disk(0, &save);
+    let (code, stderr) = run_with_full_disk(0, &save);
     assert_eq!(code, Some(1), "{stderr}");
     assert!(
         stderr.contains(&format!("cannot write {file}: ")),
@@ -137,12 +137,12 @@ fn full_disk_leaves_no_partial_file() {
     assert_eq!(run(&save).code, Some(0));
     let before = fs::read(&file).unwrap();
     let force = [&save[..], &["--force"]].concat();
-    assert_eq!(run_on_a_full_disk(0, &force).0, Some(1));
+    assert_eq!(run_with_full_disk(0, &force).0, Some(1));
     assert_eq!(fs::read(&file).unwrap(), before);
 
-    let data = registry.beside("restored");
+    let data = registry.temp_path("restored");
     let restore = ["snapshot", "restore", &file, "--data-dir", &data];
-    let (code, stderr) = run_on_a_full_disk(8, &restore);
+    let (code, stderr) = run_with_full_disk(8, &restore);
     assert_eq!(code, Some(1), "{stderr}");
     assert_eq!(names(&data), [""; 0], "{stderr}");
     assert_eq!(run(&restore).code, Some(0));
@@ -150,10 +150,10 @@ fn full_disk_leaves_no_partial_file() {
 
 #[test]
 fn interrupted_restore_is_not_taken_for_a_replica() {
-    let (registry, _held) = registry();
-    let file = registry.beside("registry.snap");
+    let (registry, _registered) = registry();
+    let file = registry.temp_path("registry.snap");
     registry.json(&["snapshot", "save", &file]);
-    let data = registry.beside("restored");
+    let data = registry.temp_path("restored");
     fs::create_dir(&data).unwrap();
     let unfinished = format!("{data}/1000000005.snapshot.new");
     fs::write(&unfinished, "half").unwrap();
@@ -162,9 +162,9 @@ fn interrupted_restore_is_not_taken_for_a_replica() {
         &["snapshot", "restore", &file, "--data-dir", &data],
         &["snapshot", "inspect", "--data-dir", &data],
     ] {
-        let refused = run(arguments);
-        assert_ne!(refused.code, Some(0));
-        assert!(refused.stderr.contains(INTERRUPTED), "{}", refused.stderr);
+        let rejected = run(arguments);
+        assert_ne!(rejected.code, Some(0));
+        assert!(rejected.stderr.contains(INTERRUPTED), "{}", rejected.stderr);
     }
     assert_eq!(names(&data), ["1000000005.snapshot.new"]);
     fs::remove_file(unfinished).unwrap();
@@ -181,12 +181,12 @@ const INTERRUPTED: &str = "If `trimtab snapshot restore` was interrupted, remove
 /// ends the restore at another write, whatever the speed of the machine is.
 #[test]
 fn killed_restore_is_complete_or_reported_as_interrupted() {
-    let (registry, _held) = registry();
-    let file = registry.beside("registry.snap");
+    let (registry, _registered) = registry();
+    let file = registry.temp_path("registry.snap");
     let saved = registry.json(&["snapshot", "save", &file]);
     let mut interrupted = 0;
     for blocks in [0, 1, 8, 1 << 10, 1 << 30] {
-        let data = registry.beside(&format!("restored-{blocks}"));
+        let data = registry.temp_path(&format!("restored-{blocks}"));
         let restore = ["snapshot", "restore", &file, "--data-dir", &data];
         let (code, stderr) = run_limited(&format!("ulimit -c 0; ulimit -f {blocks}"), &restore);
         let looked = run(&["snapshot", "inspect", "--data-dir", &data, "--output=json"]);

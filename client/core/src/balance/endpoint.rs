@@ -15,10 +15,10 @@ use crate::view::InstanceStatus;
 
 /// For ejection, a cancelled call counts as a failure if it lasted this many times the expected
 /// latency. Callers cancel calls at their own deadlines.
-const CANCELLED_LATENCIES: u32 = 8;
+const LATE_CANCEL_LATENCY_FACTOR: u32 = 8;
 
 /// A call that is cancelled earlier than this never counts as a failure.
-const CANCELLED_MIN: Duration = Duration::from_millis(100);
+const LATE_CANCEL_MIN: Duration = Duration::from_millis(100);
 
 /// The expected latency of an endpoint that has not answered yet.
 const LATENCY_DEFAULT: Duration = Duration::from_millis(125);
@@ -66,7 +66,7 @@ pub struct Endpoint<C> {
 
 impl<C> Endpoint<C> {
     /// The same endpoint, with calls that count in `group_load`.
-    pub(crate) fn counting_in(&self, group_load: Arc<GroupLoad>) -> Self {
+    pub(crate) fn with_group_load(&self, group_load: Arc<GroupLoad>) -> Self {
         Self {
             id: Arc::clone(&self.id),
             id_hash: self.id_hash,
@@ -113,8 +113,8 @@ impl<C: Connection> Endpoint<C> {
     }
 
     /// Links an attempt to its streamed body, so the endpoint isn't blamed for the body's problems.
-    pub fn track_upload(&self, call: &mut InFlightRequest, upload: Arc<Upload>) {
-        self.group_load.track_upload(call, upload);
+    pub fn track_upload(&self, request: &mut InFlightRequest, upload: Arc<Upload>) {
+        self.group_load.track_upload(request, upload);
     }
 
     /// Records that an attempt is retried after it has already ended as a failure.
@@ -125,9 +125,9 @@ impl<C: Connection> Endpoint<C> {
     /// Records the time from the start of a call to the response headers. Call it only if the
     /// response is not a failure of the endpoint. The time after the headers depends on the
     /// request, so it is not recorded.
-    pub fn response_started(&self, call: &mut InFlightRequest, now: Instant) {
-        self.group_load.response_started(&self.id, call, now);
-        let latency = now.saturating_duration_since(call.started);
+    pub fn response_started(&self, request: &mut InFlightRequest, now: Instant) {
+        self.group_load.response_started(&self.id, request, now);
+        let latency = now.saturating_duration_since(request.started);
         self.stats().latency().record(now, latency);
     }
 
@@ -135,13 +135,13 @@ impl<C: Connection> Endpoint<C> {
     /// [`Endpoint::response_started`]. `random` returns a number from 0 to 1.
     pub fn sample_response(
         &self,
-        call: &mut InFlightRequest,
+        request: &mut InFlightRequest,
         head: &response::Parts,
         random: impl FnOnce() -> f64,
     ) {
-        let now = call.started + call.latency.unwrap_or_default();
+        let now = request.started + request.latency.unwrap_or_default();
         self.group_load
-            .sample_response(&self.group, call, head, now, random);
+            .sample_response(&self.group, request, head, now, random);
     }
 
     /// Records the end of a call. Call it once for each call.
@@ -149,20 +149,22 @@ impl<C: Connection> Endpoint<C> {
     /// Returns whether the endpoint has just reached the limit of consecutive failures. Then call
     /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) soon.
     #[must_use = "the endpoint may have to be ejected"]
-    pub fn request_ended(&self, call: &InFlightRequest, outcome: Outcome, now: Instant) -> bool {
-        let outcome = call.attribute(outcome, now);
+    pub fn request_ended(&self, request: &InFlightRequest, outcome: Outcome, now: Instant) -> bool {
+        let outcome = request.attribute(outcome, now);
         let stats = self.stats();
         stats.request_ended();
-        self.group_load.request_ended(&self.id, call, outcome, now);
+        self.group_load
+            .request_ended(&self.id, request, outcome, now);
         if outcome == Outcome::NotSent {
             return false;
         }
 
-        let has_response = call.latency.is_some();
-        let duration = now.saturating_duration_since(call.started);
-        let was_cancelled_late =
-            outcome == Outcome::Cancelled && !has_response && duration >= self.time_limit(now);
-        let outcome_for_ejection = if was_cancelled_late {
+        let has_response = request.latency.is_some();
+        let duration = now.saturating_duration_since(request.started);
+        let was_canceled_late = outcome == Outcome::Canceled
+            && !has_response
+            && duration >= self.late_cancel_threshold(now);
+        let outcome_for_ejection = if was_canceled_late {
             Outcome::Failure
         } else {
             outcome
@@ -176,11 +178,11 @@ impl<C: Connection> Endpoint<C> {
                 | Outcome::Reset
                 | Outcome::ConnectionLost
                 | Outcome::Overloaded
-                | Outcome::Overtaken
+                | Outcome::Superseded
         );
         if has_failed && !has_response {
             stats.latency().record_failure(now, duration);
-        } else if outcome.is_answer() && !has_response {
+        } else if outcome.is_healthy_response() && !has_response {
             stats.latency().record(now, duration);
         }
 
@@ -193,13 +195,13 @@ impl<C: Connection> Endpoint<C> {
     }
 
     /// The time after which a cancelled call counts as a failure.
-    fn time_limit(&self, now: Instant) -> Duration {
+    fn late_cancel_threshold(&self, now: Instant) -> Duration {
         let is_idle = false;
         let latency = self
             .stats()
             .latency()
             .get(now, is_idle)
             .unwrap_or(LATENCY_DEFAULT);
-        CANCELLED_MIN.max(latency * CANCELLED_LATENCIES)
+        LATE_CANCEL_MIN.max(latency * LATE_CANCEL_LATENCY_FACTOR)
     }
 }

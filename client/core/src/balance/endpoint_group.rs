@@ -298,7 +298,7 @@ impl ConsistentHash {
             endpoints[*candidate_position] = position.try_into().unwrap_or(NO_ENDPOINT);
         }
         Self {
-            table: Table::renew(table, candidates),
+            table: Table::reuse_or_rebuild(table, candidates),
             endpoints: endpoints.into(),
         }
     }

@@ -275,7 +275,7 @@ impl<C: Connection> EndpointSet<C> {
         group
             .instances
             .iter()
-            .filter(|instance| instance.status.takes_requests())
+            .filter(|instance| instance.status.accepts_requests())
             .filter_map(candidate)
             .collect()
     }
@@ -299,7 +299,7 @@ impl<C: Connection> EndpointSet<C> {
                 | (InstanceStatus::Draining, _) => Health::NotConnected,
                 (InstanceStatus::Ready, _) => Health::Alive,
                 (InstanceStatus::Suspect | InstanceStatus::Retained, _) => Health::LastResort,
-                (InstanceStatus::Starting, _) => Health::TakesNoRequests,
+                (InstanceStatus::Starting, _) => Health::NotServing,
             }
         };
 
@@ -342,9 +342,9 @@ impl<C: Connection> EndpointSet<C> {
             .filter(has_priority)
             .map(|other| other.instances.len().min(policy_max))
             .sum();
-        let room = self.caller.connections_max.saturating_sub(taken).max(1);
+        let available = self.caller.connections_max.saturating_sub(taken).max(1);
 
-        let size = policy_max.min(room);
+        let size = policy_max.min(available);
         (size < group.instances.len()).then_some(size)
     }
 
@@ -358,18 +358,18 @@ impl<C: Connection> EndpointSet<C> {
         self.slow_start.apply_view(&self.view, &view, now);
         self.view = view;
 
-        let mut former = std::mem::take(&mut self.endpoints);
+        let mut previous = std::mem::take(&mut self.endpoints);
         let mut spare = self.spare_connections();
         for group in &self.view.groups {
             let group_load = self.loads.group(&group.name);
-            let selected = self.select(group, &former, &mut spare);
+            let selected = self.select(group, &previous, &mut spare);
 
             for (instance, is_selected) in group.instances.iter().zip(selected) {
                 // A connection closes after its last call. A draining instance waits for its
                 // connections to close before it stops, so its connection must not be kept.
                 let is_wanted = is_selected && instance.status != InstanceStatus::Draining;
 
-                let mut known = former.remove(&instance.id);
+                let mut known = previous.remove(&instance.id);
                 let obsolete = known.take_if(|known| has_moved(known, instance) || !is_wanted);
                 if let Some(obsolete) = obsolete {
                     obsolete.connection.close();
@@ -400,7 +400,7 @@ impl<C: Connection> EndpointSet<C> {
         }
 
         // The endpoints that are left over belong to instances that the view no longer lists.
-        for endpoint in former.into_values() {
+        for endpoint in previous.into_values() {
             endpoint.connection.close();
         }
     }

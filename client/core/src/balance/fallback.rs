@@ -11,7 +11,7 @@ use crate::policy::FallbackPolicy;
 use crate::view::GroupState;
 
 /// 100 percent in basis points.
-const WHOLE: u64 = 10_000;
+const TOTAL_BASIS_POINTS: u64 = 10_000;
 
 /// An endpoint is preferred if it is READY and not ejected. If the preferred endpoints have less
 /// than half of the connected capacity, the group is in panic: all connected endpoints take calls.
@@ -103,10 +103,10 @@ impl Default for Fallback {
 
 impl Fallback {
     pub(crate) fn new<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Self {
-        let names = |is_meant: &dyn Fn(&CandidateGroup<T>) -> bool| -> Vec<Arc<str>> {
+        let names = |predicate: &dyn Fn(&CandidateGroup<T>) -> bool| -> Vec<Arc<str>> {
             groups
                 .iter()
-                .filter(|group| is_meant(group))
+                .filter(|group| predicate(group))
                 .map(|group| Arc::clone(&group.name))
                 .collect()
         };
@@ -141,7 +141,7 @@ fn levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
 }
 
 /// Whether an endpoint that's allowed to receive traffic is connected, or may be soon.
-pub(crate) fn is_worth_waiting<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> bool {
+pub(crate) fn should_wait<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> bool {
     groups
         .iter()
         .filter(|group| levels(policy).contains(&group.level()))
@@ -210,13 +210,13 @@ impl<T> CandidateGroup<T> {
             .candidates
             .iter()
             .any(|candidate| candidate.is_ready && candidate.is_connected());
-        let takes_all = !any_ready || self.is_in_panic();
+        let use_all = !any_ready || self.is_in_panic();
 
         self.candidates
             .into_iter()
             .enumerate()
             .filter(|(_, candidate)| {
-                candidate.is_connected() && (takes_all || candidate.is_preferred())
+                candidate.is_connected() && (use_all || candidate.is_preferred())
             })
             .collect()
     }
@@ -245,6 +245,7 @@ impl<T> Candidate<T> {
 /// capacity.
 pub(crate) fn weights_by_capacity<T>(groups: &[CandidateGroup<T>]) -> Vec<u32> {
     let total: u64 = groups.iter().map(CandidateGroup::capacity).sum();
-    let weight = |group: &CandidateGroup<T>| (group.capacity() * WHOLE / total.max(1)).max(1);
+    let weight =
+        |group: &CandidateGroup<T>| (group.capacity() * TOTAL_BASIS_POINTS / total.max(1)).max(1);
     groups.iter().map(|group| weight(group) as u32).collect()
 }

@@ -23,13 +23,13 @@ impl HashBuckets {
             .collect();
 
         let mut intervals = Vec::new();
-        let mut begin = 0;
+        let mut start = 0;
         for (end, position) in divide(0, BUCKETS, groups) {
             match position {
                 Some(position) => intervals.push((end, position)),
-                None => intervals.extend(divide(begin, end, &active)),
+                None => intervals.extend(divide(start, end, &active)),
             }
-            begin = end;
+            start = end;
         }
 
         Self {
@@ -38,7 +38,7 @@ impl HashBuckets {
     }
 
     /// The position of a bucket's group. `None` if no group takes calls.
-    pub(crate) fn group_of(&self, bucket: Bucket) -> Option<usize> {
+    pub(crate) fn group_for_bucket(&self, bucket: Bucket) -> Option<usize> {
         let is_before = |(end, _): &(u16, usize)| *end <= bucket.number();
         let (_, group) = self
             .intervals
@@ -54,13 +54,13 @@ pub(crate) fn rank(order: &[Arc<str>], group: &str) -> usize {
 }
 
 /// Divides `begin..end` by weight. Returns the end of each part with its group.
-fn divide<G: Copy>(begin: u16, end: u16, groups: &[(u32, G)]) -> Vec<(u16, G)> {
-    let whole: u64 = groups.iter().map(|(weight, _)| u64::from(*weight)).sum();
-    let mut so_far = 0;
-    let part_end = |(weight, group): &(u32, G)| {
-        so_far += u64::from(*weight);
-        let length = u64::from(end - begin) * so_far / whole.max(1);
-        (begin + length as u16, *group)
+fn divide<G: Copy>(start: u16, end: u16, groups: &[(u32, G)]) -> Vec<(u16, G)> {
+    let total_weight: u64 = groups.iter().map(|(weight, _)| u64::from(*weight)).sum();
+    let mut cumulative = 0;
+    let interval_end = |(weight, group): &(u32, G)| {
+        cumulative += u64::from(*weight);
+        let length = u64::from(end - start) * cumulative / total_weight.max(1);
+        (start + length as u16, *group)
     };
-    groups.iter().map(part_end).collect()
+    groups.iter().map(interval_end).collect()
 }

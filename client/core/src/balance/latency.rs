@@ -86,14 +86,14 @@ mod tests {
 
     #[test]
     fn lasting_change_counts_and_single_slow_response_does_not() {
-        let (latency, begun) = (LatencyAverage::default(), Instant::now());
+        let (latency, started) = (LatencyAverage::default(), Instant::now());
         let record = |from: u64, to: u64, latency_ms: u64| {
             for at in (from..to).step_by(50) {
-                latency.record(begun + ms(at), ms(latency_ms));
+                latency.record(started + ms(at), ms(latency_ms));
             }
-            latency.get(begun + ms(to), false).unwrap()
+            latency.get(started + ms(to), false).unwrap()
         };
-        assert_eq!(latency.get(begun, false), None);
+        assert_eq!(latency.get(started, false), None);
         assert_eq!(record(0, 1_000, 10), ms(10));
         assert!(record(1_000, 1_050, 200) < ms(20));
         assert!(record(1_050, 6_000, 100) > ms(60));
@@ -102,22 +102,22 @@ mod tests {
 
     #[test]
     fn average_decays_only_while_idle() {
-        let (latency, begun) = (LatencyAverage::default(), Instant::now());
-        latency.record(begun, ms(100));
-        assert_eq!(latency.get(begun + DECAY, false), Some(ms(100)));
-        let decayed = latency.get(begun + DECAY, true).unwrap();
+        let (latency, started) = (LatencyAverage::default(), Instant::now());
+        latency.record(started, ms(100));
+        assert_eq!(latency.get(started + DECAY, false), Some(ms(100)));
+        let decayed = latency.get(started + DECAY, true).unwrap();
         assert!(decayed > ms(36) && decayed < ms(37), "{decayed:?}");
     }
 
     #[test]
     fn fast_failure_does_not_lower_the_average() {
-        let (latency, begun) = (LatencyAverage::default(), Instant::now());
-        latency.record_failure(begun, ms(1));
-        assert_eq!(latency.get(begun, false), None);
-        latency.record(begun, ms(50));
-        latency.record_failure(begun + DECAY, ms(1));
-        assert_eq!(latency.get(begun, false), Some(ms(50)));
-        latency.record_failure(begun + DECAY, ms(500));
-        assert!(latency.get(begun, false) > Some(ms(300)));
+        let (latency, started) = (LatencyAverage::default(), Instant::now());
+        latency.record_failure(started, ms(1));
+        assert_eq!(latency.get(started, false), None);
+        latency.record(started, ms(50));
+        latency.record_failure(started + DECAY, ms(1));
+        assert_eq!(latency.get(started, false), Some(ms(50)));
+        latency.record_failure(started + DECAY, ms(500));
+        assert!(latency.get(started, false) > Some(ms(300)));
     }
 }

@@ -15,7 +15,7 @@ use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
 use crate::balance::zone_split::ZoneSplit;
 
 /// Fractional weights become whole numbers. The largest weight becomes this number.
-const WEIGHT_PARTS: f64 = 1_000.0;
+const WEIGHT_SCALE: f64 = 1_000.0;
 
 /// Endpoints of a group that share calls by weight.
 #[derive(Debug)]
@@ -52,8 +52,9 @@ impl Tier {
         Self {
             endpoints: first..first + endpoints.len(),
             weights: WeightedIndex::new(weights).ok(),
-            round_robin: round_robin
-                .map(|current| WeightedRoundRobin::renew(current, endpoints, Order::Even, rng)),
+            round_robin: round_robin.map(|current| {
+                WeightedRoundRobin::reuse_or_rebuild(current, endpoints, Order::Even, rng)
+            }),
         }
     }
 
@@ -133,7 +134,7 @@ impl LocalityWeights {
             .collect();
 
         let largest = spillover.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
-        let rounded = |weight: &f64| (weight / largest * WEIGHT_PARTS).round().max(1.0) as u32;
+        let rounded = |weight: &f64| (weight / largest * WEIGHT_SCALE).round().max(1.0) as u32;
         Self {
             local_share: if local.is_empty() { 0.0 } else { split.local },
             spillover: spillover.iter().map(rounded).collect(),

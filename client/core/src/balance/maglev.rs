@@ -41,7 +41,10 @@ struct Preference {
 impl Table {
     /// `endpoints` has the id hash and the capacity of each endpoint. No capacity is 0. Returns
     /// `current` if it has the same endpoints.
-    pub(crate) fn renew(current: &mut Option<Arc<Self>>, endpoints: Vec<(u64, u32)>) -> Arc<Self> {
+    pub(crate) fn reuse_or_rebuild(
+        current: &mut Option<Arc<Self>>,
+        endpoints: Vec<(u64, u32)>,
+    ) -> Arc<Self> {
         match current {
             Some(current) if *current.endpoints == *endpoints => Arc::clone(current),
             _ => Arc::clone(current.insert(Arc::new(Self::new(endpoints)))),
@@ -64,8 +67,8 @@ impl Table {
     pub(crate) fn preferences(&self, hash: u64) -> impl Iterator<Item = usize> {
         let count = self.slots.len();
         let first = ((u128::from(hash) * count as u128) >> 64) as usize;
-        (0..count).map(move |further| {
-            let slot = first + further;
+        (0..count).map(move |offset| {
+            let slot = first + offset;
             let slot = if slot < count { slot } else { slot - count };
             usize::from(self.slots[slot])
         })

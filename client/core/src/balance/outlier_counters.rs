@@ -40,7 +40,7 @@ impl OutlierCounters {
                 self.consecutive_failures.store(0, Ordering::Relaxed);
                 false
             }
-            Outcome::Failure | Outcome::Reset | Outcome::Overtaken => {
+            Outcome::Failure | Outcome::Reset | Outcome::Superseded => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
                 let consecutive = self.consecutive_failures.fetch_add(1, Ordering::Relaxed) + 1;
                 consecutive == self.failure_limit.load(Ordering::Relaxed)

@@ -36,7 +36,7 @@ const RATE_ENDPOINTS_MIN: usize = 5;
 const RATE_REQUESTS_MIN: u32 = 100;
 
 /// An outlier's success rate is at least this many standard deviations below the mean.
-const RATE_DEVIATIONS: f64 = 1.9;
+const RATE_STDEV_FACTOR: f64 = 1.9;
 
 /// An outlier's success rate is at least this far below the mean. If nearly all calls succeed, the
 /// deviation is close to 0.
@@ -86,7 +86,7 @@ pub(crate) enum EjectionReason {
     ConsecutiveFailures(u32),
     /// The success rate of the endpoint, and the mean of its group.
     SuccessRate {
-        own: f64,
+        observed: f64,
         mean: f64,
     },
 }
@@ -299,11 +299,17 @@ fn success_rate_outliers<'h, 'a>(hosts: &'h [Host<'a>]) -> Vec<(&'h Host<'a>, Ej
         let mean = rates.iter().map(|(_, rate)| rate).sum::<f64>() / count;
         let squares = rates.iter().map(|(_, rate)| (rate - mean).powi(2));
         let deviation = (squares.sum::<f64>() / count).sqrt();
-        let limit = mean - (deviation * RATE_DEVIATIONS).max(RATE_GAP_MIN);
+        let limit = mean - (deviation * RATE_STDEV_FACTOR).max(RATE_GAP_MIN);
 
         for (host, rate) in rates {
             if rate < limit {
-                outliers.push((host, EjectionReason::SuccessRate { own: rate, mean }));
+                outliers.push((
+                    host,
+                    EjectionReason::SuccessRate {
+                        observed: rate,
+                        mean,
+                    },
+                ));
             }
         }
     }

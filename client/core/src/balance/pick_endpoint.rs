@@ -12,7 +12,7 @@ use crate::sticky::{Affinity, Bucket};
 /// A call that failed at two endpoints of a group leaves the group if the group has at most this
 /// share of the calls. So calls survive a bad release in its first stages, and the retries of a
 /// large group do not overload a small group.
-const LEFT_SHARE_MAX: f64 = 0.5;
+const FAILOVER_SHARE_MAX: f64 = 0.5;
 
 /// The group of a call for which no endpoint is available yet.
 #[derive(Debug)]
@@ -70,18 +70,27 @@ pub fn pick<'a, C>(
         failed_twice,
     }) = choice
     {
-        let home = match bucket {
-            Some(bucket) => picker.group_of(bucket),
+        let preferred_group = match bucket {
+            Some(bucket) => picker.group_for_bucket(bucket),
             None => picker.position(group),
         };
-        let leaves_home =
-            *failed_twice && home.is_some_and(|home| picker.share(home) <= LEFT_SHARE_MAX);
-        let endpoint = pick_for_retry(picker, home, leaves_home, tried, affinity, now, rng)?;
+        let switch_group = *failed_twice
+            && preferred_group
+                .is_some_and(|preferred_group| picker.share(preferred_group) <= FAILOVER_SHARE_MAX);
+        let endpoint = pick_for_retry(
+            picker,
+            preferred_group,
+            switch_group,
+            tried,
+            affinity,
+            now,
+            rng,
+        )?;
         return Some((endpoint, context(endpoint)));
     }
 
     let group = match (bucket, choice.take()) {
-        (Some(bucket), _) => picker.group_of(bucket)?,
+        (Some(bucket), _) => picker.group_for_bucket(bucket)?,
         (None, Some(GroupChoice::Turn(group))) => {
             picker.position(&group).or_else(|| picker.next_group())?
         }
@@ -97,13 +106,13 @@ pub fn pick<'a, C>(
     endpoint.map(|endpoint| (endpoint, context(endpoint)))
 }
 
-/// Picks the endpoint for a retry. `home` is the group of the call. The order of preference is: an
-/// untried endpoint of `home` unless `leaves_home` is set, an untried endpoint of another group, an
-/// untried endpoint of `home`, and at last an endpoint that was tried before.
+/// Picks the endpoint for a retry. `preferred_group` is the group of the call. The order of preference is: an
+/// untried endpoint of `preferred_group` unless `switch_group` is set, an untried endpoint of another group, an
+/// untried endpoint of `preferred_group`, and at last an endpoint that was tried before.
 fn pick_for_retry<'a, C>(
     picker: &'a Picker<Arc<Endpoint<C>>>,
-    home: Option<usize>,
-    leaves_home: bool,
+    preferred_group: Option<usize>,
+    switch_group: bool,
     tried: &[Arc<Endpoint<C>>],
     affinity: &Affinity,
     now: Instant,
@@ -116,11 +125,13 @@ fn pick_for_retry<'a, C>(
             .any(|other| Arc::ptr_eq(&other.connection, &endpoint.connection))
     };
 
-    let first_choice = if leaves_home { None } else { home };
+    let first_choice = if switch_group { None } else { preferred_group };
     first_choice
-        .and_then(|home| picker.pick_for_retry(home, key, is_untried, now, rng))
-        .or_else(|| picker.pick_other_group(home, key, is_untried, now, rng))
-        .or_else(|| picker.pick_for_retry(home?, key, is_untried, now, rng))
+        .and_then(|preferred_group| {
+            picker.pick_for_retry(preferred_group, key, is_untried, now, rng)
+        })
+        .or_else(|| picker.pick_other_group(preferred_group, key, is_untried, now, rng))
+        .or_else(|| picker.pick_for_retry(preferred_group?, key, is_untried, now, rng))
         .or_else(|| picker.pick_other_group(None, key, |_| true, now, rng))
 }
 

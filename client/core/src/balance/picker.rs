@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::balance::endpoint_group::{EndpointGroup, Locality};
 use crate::balance::fallback::{
-    CandidateGroup, Fallback, FallbackLevel, is_worth_waiting, weights_by_capacity,
+    CandidateGroup, Fallback, FallbackLevel, should_wait, weights_by_capacity,
 };
 use crate::balance::hash_buckets::{HashBuckets, rank};
 use crate::balance::picker_config::PickerConfig;
@@ -31,7 +31,7 @@ pub struct Picker<T> {
     round_robin: Option<Arc<WeightedRoundRobin>>,
     buckets: HashBuckets,
     fallback: Fallback,
-    is_worth_waiting: bool,
+    should_wait: bool,
     /// Counts the calls that the weights give to unreachable groups. `None` while all groups with
     /// weight can be reached.
     unreachable: Option<UnreachableCounter>,
@@ -53,7 +53,7 @@ struct BucketOwner {
     /// The place of the group in the route's order of buckets.
     rank: usize,
     weight: u32,
-    takes_requests: bool,
+    accepts_requests: bool,
 }
 
 impl<T> Default for Picker<T> {
@@ -63,7 +63,7 @@ impl<T> Default for Picker<T> {
             round_robin: None,
             buckets: HashBuckets::default(),
             fallback: Fallback::default(),
-            is_worth_waiting: true,
+            should_wait: true,
             unreachable: None,
             rule_groups: Box::default(),
             source: PickerSource::default(),
@@ -81,7 +81,7 @@ impl<T> Picker<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let fallback = Fallback::new(&groups, config.fallback);
-        let is_worth_waiting = is_worth_waiting(&groups, config.fallback);
+        let should_wait = should_wait(&groups, config.fallback);
 
         // Groups that cannot be reached stay in this list. They keep their intervals of buckets, so
         // that the sticky calls of the other groups do not move.
@@ -91,7 +91,7 @@ impl<T> Picker<T> {
             .map(|group| BucketOwner {
                 rank: rank(config.bucket_order, &group.name),
                 weight: group.weight,
-                takes_requests: fallback.uses(group),
+                accepts_requests: fallback.uses(group),
             })
             .collect();
 
@@ -109,7 +109,7 @@ impl<T> Picker<T> {
                 let buckets = hash_buckets(weights.iter().map(|weight| BucketOwner {
                     rank: 0,
                     weight: *weight,
-                    takes_requests: true,
+                    accepts_requests: true,
                 }));
                 (weights, buckets)
             }
@@ -118,7 +118,7 @@ impl<T> Picker<T> {
         let ids = active.iter().map(|group| xxh3_64(group.name.as_bytes()));
         let weighted = ids.zip(weights).collect();
         let round_robin =
-            WeightedRoundRobin::renew(&mut state.groups, weighted, Order::Random, rng);
+            WeightedRoundRobin::reuse_or_rebuild(&mut state.groups, weighted, Order::Random, rng);
 
         let is_active = |name: &Arc<str>| active.iter().any(|group| group.name == *name);
         state.endpoints.retain(|name, _| is_active(name));
@@ -132,7 +132,7 @@ impl<T> Picker<T> {
             round_robin: Some(round_robin),
             buckets,
             fallback,
-            is_worth_waiting,
+            should_wait,
             unreachable: None,
             rule_groups: Box::default(),
             source: PickerSource::default(),
@@ -231,8 +231,8 @@ impl<T> Picker<T> {
 
     /// Whether a request that finds no endpoint should wait rather than fail: there's no view yet,
     /// a connection is being opened, or all streams are in use.
-    pub fn is_worth_waiting(&self) -> bool {
-        self.is_worth_waiting
+    pub fn should_wait(&self) -> bool {
+        self.should_wait
     }
 
     /// All endpoints that this process connects to.
@@ -240,11 +240,11 @@ impl<T> Picker<T> {
         &self.source.endpoints
     }
 
-    /// Whether an endpoint of this group that satisfies `is_meant` takes calls.
-    pub fn can_pick(&self, group: &str, is_meant: impl Fn(&T) -> bool) -> bool {
+    /// Whether an endpoint of this group that satisfies `predicate` takes calls.
+    pub fn can_pick(&self, group: &str, predicate: impl Fn(&T) -> bool) -> bool {
         self.position(group).is_some_and(|group| {
             self.localities(group)
-                .any(|(endpoint, _)| is_meant(endpoint))
+                .any(|(endpoint, _)| predicate(endpoint))
         })
     }
 
@@ -254,8 +254,8 @@ impl<T> Picker<T> {
     }
 
     /// The group of a sticky call. `None` if no group takes calls.
-    pub(crate) fn group_of(&self, bucket: Bucket) -> Option<usize> {
-        self.buckets.group_of(bucket)
+    pub(crate) fn group_for_bucket(&self, bucket: Bucket) -> Option<usize> {
+        self.buckets.group_for_bucket(bucket)
     }
 
     pub(crate) fn group_name(&self, group: usize) -> Option<&Arc<str>> {
@@ -350,7 +350,7 @@ fn hash_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
     let mut positions = 0..;
     let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups
         .map(|group| {
-            let position = if group.takes_requests {
+            let position = if group.accepts_requests {
                 positions.next()
             } else {
                 None

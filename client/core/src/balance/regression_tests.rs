@@ -43,7 +43,7 @@ fn sticky_canary_shrinks_with_its_weight() {
         ]);
         let is_on = |user: &u32| {
             let bucket = StickyKey::new(user.to_le_bytes()).bucket();
-            picker.group_of(bucket) == Some(1)
+            picker.group_for_bucket(bucket) == Some(1)
         };
         (0..100_000).filter(is_on).collect()
     };

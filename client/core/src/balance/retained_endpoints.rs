@@ -57,11 +57,11 @@ impl RetainedEndpoints {
         };
         // If the service vanishes, all retained endpoints count as standby. So an endpoint is not
         // retained if its group could get no calls before: it would start to get them.
-        let may_get_requests = |group: &&Group| {
+        let is_routable = |group: &&Group| {
             group.state != GroupState::RolledBack
                 && (group.weight > 0 || current.policy.fallback != FallbackPolicy::None)
         };
-        for group in current.groups.iter().filter(may_get_requests) {
+        for group in current.groups.iter().filter(is_routable) {
             for instance in group.instances.iter().filter(is_lost) {
                 let retained = Retained {
                     group: Arc::clone(&group.name),

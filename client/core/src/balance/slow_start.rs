@@ -15,11 +15,11 @@ pub(crate) const STEPS: u32 = 10;
 pub(crate) struct SlowStart {
     duration: Duration,
     /// The progress of each such instance, by its id.
-    starting: BTreeMap<Arc<str>, Start>,
+    starting: BTreeMap<Arc<str>, Ramp>,
 }
 
 #[derive(Debug)]
-struct Start {
+struct Ramp {
     at: Instant,
     /// From 1 to below [`STEPS`].
     step: u32,
@@ -37,16 +37,16 @@ impl SlowStart {
 
         let known: BTreeSet<(&str, &str)> = current
             .instances()
-            .filter(|instance| instance.status.takes_requests())
+            .filter(|instance| instance.status.accepts_requests())
             .map(|instance| (&*instance.id, &*instance.address))
             .collect();
 
-        let mut former = std::mem::take(&mut self.starting);
+        let mut previous = std::mem::take(&mut self.starting);
         for instance in next.instances() {
             let is_new = instance.status == InstanceStatus::Ready
                 && !known.contains(&(&*instance.id, &*instance.address));
-            let start = is_new.then_some(Start { at: now, step: 1 });
-            if let Some(start) = start.or_else(|| former.remove(&instance.id)) {
+            let start = is_new.then_some(Ramp { at: now, step: 1 });
+            if let Some(start) = start.or_else(|| previous.remove(&instance.id)) {
                 self.starting.insert(Arc::clone(&instance.id), start);
             }
         }
@@ -79,7 +79,7 @@ impl SlowStart {
     }
 }
 
-impl Start {
+impl Ramp {
     fn next_step(&self, duration: Duration) -> Instant {
         self.at + duration * self.step / STEPS
     }
@@ -127,14 +127,14 @@ mod tests {
     #[test]
     fn share_of_a_new_instance_rises_in_ten_steps() {
         for balancing in [Balancing::RoundRobin, Balancing::LeastLoaded] {
-            let (begun, rng) = (Instant::now(), &mut rng());
-            let mut set = endpoint_set("", begun);
+            let (started, rng) = (Instant::now(), &mut rng());
+            let mut set = endpoint_set("", started);
             for status in [Starting, Ready] {
                 let view = view(balancing, &[("new", status), ("old", Ready)]);
-                set.apply_view(view, Some(1), begun, FakeConnection::connected);
+                set.apply_view(view, Some(1), started, FakeConnection::connected);
             }
             for step in 1..=STEPS {
-                let now = begun + DURATION * (step - 1) / STEPS;
+                let now = started + DURATION * (step - 1) / STEPS;
                 let has_stepped = set.tick(now, FakeConnection::connected, rng);
                 assert_eq!(has_stepped, step > 1, "{step}");
                 let picker = set.picker(now, rng);

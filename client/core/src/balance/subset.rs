@@ -25,7 +25,7 @@ pub(crate) enum Health {
     /// SUSPECT or retained.
     LastResort,
     /// STARTING.
-    TakesNoRequests,
+    NotServing,
 }
 
 impl SubsetSelector {
@@ -64,13 +64,13 @@ impl SubsetSelector {
                     free -= 1;
                 }
                 Health::NotConnected => selected[position] = true,
-                Health::LastResort | Health::TakesNoRequests => not_ready.push(position),
+                Health::LastResort | Health::NotServing => not_ready.push(position),
             }
         }
 
         // If not all fit, a last resort is worth more than an endpoint that takes no calls. The
         // sort is stable, so the rank decides within each kind.
-        not_ready.sort_by_key(|position| endpoints[*position].1 == Health::TakesNoRequests);
+        not_ready.sort_by_key(|position| endpoints[*position].1 == Health::NotServing);
         not_ready.truncate(free.saturating_add(*spare));
         *spare -= not_ready.len().saturating_sub(free);
         for position in not_ready {
@@ -110,15 +110,15 @@ mod tests {
     #[test]
     fn callers_spread_over_all_endpoints() {
         let ids = ids(1_000);
-        let mut callers_of = vec![0_u32; 1_000];
+        let mut caller_counts = vec![0_u32; 1_000];
         for caller in 0..1_000 {
             let subset = subset(caller, 20, &ids, &[]);
             assert_eq!(subset.len(), 20);
             for instance in subset {
-                callers_of[instance] += 1;
+                caller_counts[instance] += 1;
             }
         }
-        let (least, most) = (callers_of.iter().min(), callers_of.iter().max());
+        let (least, most) = (caller_counts.iter().min(), caller_counts.iter().max());
         assert!(
             least >= Some(&5) && most <= Some(&40),
             "{least:?} to {most:?} callers, 20 on average"
@@ -147,7 +147,7 @@ mod tests {
         let health = |n: usize| match n {
             0..5 => Health::Alive,
             5..15 => Health::LastResort,
-            _ => Health::TakesNoRequests,
+            _ => Health::NotServing,
         };
         let all = ids.iter().enumerate();
         let all: Vec<_> = all.map(|(n, id)| (id, health(n))).collect();

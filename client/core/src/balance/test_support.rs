@@ -76,20 +76,24 @@ pub(crate) fn endpoint_set(zone: &str, now: Instant) -> EndpointSet<FakeConnecti
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Fake {
+pub(crate) struct FakeEndpoint {
     pub(crate) group: &'static str,
     pub(crate) number: usize,
     pub(crate) stats: Arc<EndpointStats>,
 }
 
-fn candidate(group: &'static str, number: usize, state: ConnectionState) -> Candidate<Fake> {
+fn candidate(
+    group: &'static str,
+    number: usize,
+    state: ConnectionState,
+) -> Candidate<FakeEndpoint> {
     let stats = Arc::new(EndpointStats::default());
     stats.set_state(state);
     Candidate {
         stats: Arc::clone(&stats),
         id_hash: xxh3_64(&number.to_le_bytes()),
         zone: "".into(),
-        target: Fake {
+        target: FakeEndpoint {
             group,
             number,
             stats,
@@ -107,7 +111,7 @@ pub(crate) fn group(
     state: GroupState,
     weight: u32,
     endpoints: &[ConnectionState],
-) -> CandidateGroup<Fake> {
+) -> CandidateGroup<FakeEndpoint> {
     let endpoints = endpoints.iter().enumerate();
     CandidateGroup {
         name: name.into(),
@@ -132,23 +136,23 @@ pub(crate) fn config(balancing: Balancing) -> PickerConfig<'static> {
     }
 }
 
-pub(crate) fn picker(groups: Vec<CandidateGroup<Fake>>) -> Picker<Fake> {
+pub(crate) fn picker(groups: Vec<CandidateGroup<FakeEndpoint>>) -> Picker<FakeEndpoint> {
     let config = config(Balancing::LeastLoaded);
     Picker::new(groups, &config, &mut PickerState::default(), &mut rng())
 }
 
 /// Picks an endpoint of a group.
 pub(crate) fn pick<'a>(
-    picker: &'a Picker<Fake>,
+    picker: &'a Picker<FakeEndpoint>,
     group: usize,
     rng: &mut SmallRng,
-) -> Option<&'a Fake> {
+) -> Option<&'a FakeEndpoint> {
     picker.pick(group, None, |_| true, Instant::now(), rng)
 }
 
 /// How many of `requests` each group got.
 pub(crate) fn requests_by_group(
-    picker: &Picker<Fake>,
+    picker: &Picker<FakeEndpoint>,
     requests: usize,
 ) -> BTreeMap<&'static str, usize> {
     let mut rng = rng();

@@ -17,7 +17,7 @@ use crate::sticky::Bucket;
 
 /// Calls count after a group could not be reached for this time. A healthy instance is disconnected
 /// for a moment when it has just become ready, or when it replaces an old connection.
-const GRACE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The groups with weight that cannot be reached. It outlives the pickers.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ pub(crate) struct UnreachableCounter {
 #[derive(Debug)]
 struct UnreachableGroup {
     load: Arc<GroupLoad>,
-    grace_ends: Instant,
+    grace_until: Instant,
 }
 
 impl UnreachableGroups {
@@ -68,14 +68,19 @@ impl UnreachableGroups {
                 let since = self.since.entry(Arc::clone(group)).or_insert(now);
                 UnreachableGroup {
                     load: loads.group(group),
-                    grace_ends: *since + GRACE,
+                    grace_until: *since + GRACE_PERIOD,
                 }
             }));
         }
 
         Some(UnreachableCounter {
             groups: groups.into(),
-            round_robin: WeightedRoundRobin::renew(&mut self.round_robin, turns, Order::Even, rng),
+            round_robin: WeightedRoundRobin::reuse_or_rebuild(
+                &mut self.round_robin,
+                turns,
+                Order::Even,
+                rng,
+            ),
             buckets: HashBuckets::new(&buckets),
         })
     }
@@ -85,11 +90,11 @@ impl UnreachableCounter {
     /// Counts a new call, if it belongs to a group that cannot be reached.
     pub(crate) fn count(&self, bucket: Option<Bucket>, now: Instant) {
         let group = match bucket {
-            Some(bucket) => self.buckets.group_of(bucket),
+            Some(bucket) => self.buckets.group_for_bucket(bucket),
             None => self.round_robin.next(),
         };
         if let Some(Some(group)) = group.and_then(|group| self.groups.get(group))
-            && group.grace_ends <= now
+            && group.grace_until <= now
         {
             group.load.request_unreachable();
         }
@@ -103,7 +108,7 @@ mod tests {
 
     #[test]
     fn share_of_a_group_counts_after_the_grace_of_each_outage() {
-        let (loads, begun) = (Loads::new(&"catalog".into()), Instant::now());
+        let (loads, started) = (Loads::new(&"catalog".into()), Instant::now());
         let weights = [("v0".into(), 0), ("v1".into(), 9_000), ("v2".into(), 1_000)];
         let mut groups = UnreachableGroups::default();
         let mut counted = |unreachable: &[Arc<str>], now| -> u64 {
@@ -111,13 +116,13 @@ mod tests {
                 (0..100).for_each(|_| counter.count(None, now));
             }
             let reports = loads.report(now, false).into_iter();
-            let of_v2 = reports.filter(|report| &*report.group == "v2");
-            of_v2.map(|report| report.counts.unreachable).sum()
+            let v2_report = reports.filter(|report| &*report.group == "v2");
+            v2_report.map(|report| report.counts.unreachable).sum()
         };
         let v2 = ["v2".into()];
-        assert_eq!(counted(&v2, begun), 0);
-        assert_eq!(counted(&v2, begun + GRACE), 10);
-        assert_eq!(counted(&[], begun + GRACE), 0);
-        assert_eq!(counted(&v2, begun + 2 * GRACE), 0);
+        assert_eq!(counted(&v2, started), 0);
+        assert_eq!(counted(&v2, started + GRACE_PERIOD), 10);
+        assert_eq!(counted(&[], started + GRACE_PERIOD), 0);
+        assert_eq!(counted(&v2, started + 2 * GRACE_PERIOD), 0);
     }
 }

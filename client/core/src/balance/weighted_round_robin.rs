@@ -40,7 +40,7 @@ pub(crate) struct WeightedRoundRobin {
 
 impl WeightedRoundRobin {
     /// Returns `current` if it has the same items, so that its round continues. No weight may be 0.
-    pub(crate) fn renew(
+    pub(crate) fn reuse_or_rebuild(
         current: &mut Option<Arc<Self>>,
         items: Vec<(u64, u32)>,
         order: Order,
@@ -53,16 +53,16 @@ impl WeightedRoundRobin {
     }
 
     fn new(items: Vec<(u64, u32)>, order: Order, rng: &mut impl Rng) -> Self {
-        let mut turns = turns_of(&items);
+        let mut turns = turn_counts(&items);
         let round = match order {
-            Order::Even => round_of(&turns, || 0.5),
+            Order::Even => build_schedule(&turns, || 0.5),
             Order::Random => {
                 let total: u64 = turns.iter().sum();
                 let times = RANDOM_TURNS_MIN.div_ceil(total.max(1));
                 for item_turns in &mut turns {
                     *item_turns *= times;
                 }
-                round_of(&turns, || rng.random())
+                build_schedule(&turns, || rng.random())
             }
         };
 
@@ -84,15 +84,15 @@ impl WeightedRoundRobin {
     /// The item's share of all turns, from 0 to 1.
     pub(crate) fn share(&self, item: usize) -> f64 {
         let weight = |(_, weight): &(u64, u32)| f64::from(*weight);
-        let whole: f64 = self.items.iter().map(weight).sum();
+        let total_weight: f64 = self.items.iter().map(weight).sum();
         self.items
             .get(item)
-            .map_or(0.0, |entry| weight(entry) / whole)
+            .map_or(0.0, |entry| weight(entry) / total_weight)
     }
 }
 
 /// Reduces weights to lowest terms. If the round would still be too long, it rounds them.
-fn turns_of(items: &[(u64, u32)]) -> Vec<u64> {
+fn turn_counts(items: &[(u64, u32)]) -> Vec<u64> {
     let weights = || items.iter().map(|(_, weight)| u64::from(*weight).max(1));
     let divisor = weights().fold(0, greatest_common_divisor).max(1);
     let total: u64 = weights().sum();
@@ -114,7 +114,7 @@ fn greatest_common_divisor(a: u64, b: u64) -> u64 {
 
 /// Divides the round into equal parts for each item, one for each of its turns. `position` returns
 /// the position of a turn in its part, from 0 to 1.
-fn round_of(turns: &[u64], mut position: impl FnMut() -> f64) -> Box<[u32]> {
+fn build_schedule(turns: &[u64], mut position: impl FnMut() -> f64) -> Box<[u32]> {
     let mut order: Vec<(f64, u32)> = Vec::new();
     for (item, turns) in (0..).zip(turns) {
         order.extend((0..*turns).map(|turn| ((turn as f64 + position()) / *turns as f64, item)));
@@ -183,8 +183,8 @@ mod tests {
             for call in 0..20_000 {
                 kinds[call % 2] += f64::from(u8::from(round_robin.next() == Some(1)));
             }
-            let part = kinds[0] / (kinds[0] + kinds[1]);
-            assert!((0.25..0.75).contains(&part), "{weight}%: {part}");
+            let fraction = kinds[0] / (kinds[0] + kinds[1]);
+            assert!((0.25..0.75).contains(&fraction), "{weight}%: {fraction}");
         }
     }
 
@@ -207,11 +207,13 @@ mod tests {
         let mut counts = [0_u32; 10];
         for _ in 0..10 {
             let items = (0..10).map(|id| (id, 100)).collect();
-            let round_robin = WeightedRoundRobin::renew(&mut current, items, Order::Even, &mut rng);
+            let round_robin =
+                WeightedRoundRobin::reuse_or_rebuild(&mut current, items, Order::Even, &mut rng);
             (0..3).for_each(|_| counts[round_robin.next().unwrap()] += 1);
         }
         assert_eq!(counts, [3; 10]);
-        let none = WeightedRoundRobin::renew(&mut current, Vec::new(), Order::Even, &mut rng);
+        let none =
+            WeightedRoundRobin::reuse_or_rebuild(&mut current, Vec::new(), Order::Even, &mut rng);
         assert_eq!(none.next(), None);
     }
 

@@ -24,26 +24,26 @@ pub struct ZoneSplit {
 impl ZoneSplit {
     /// `capacities` has each zone in which the group is registered, with the capacity of the
     /// endpoints that take calls.
-    pub fn new(own: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {
+    pub fn new(local_zone: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {
         let total: u64 = capacities.values().sum();
-        let capacity = capacities.get(own).copied().unwrap_or(0);
-        let zones = capacities.len() + usize::from(!capacities.contains_key(own));
+        let capacity = capacities.get(local_zone).copied().unwrap_or(0);
+        let zones = capacities.len() + usize::from(!capacities.contains_key(local_zone));
         let fair = 1.0 / zones as f64;
-        let part = |capacity: u64| capacity as f64 / total.max(1) as f64;
+        let fraction = |capacity: u64| capacity as f64 / total.max(1) as f64;
 
-        let others = capacities.iter().filter(|(zone, _)| ***zone != *own);
+        let others = capacities.iter().filter(|(zone, _)| ***zone != *local_zone);
         let spillover = others.filter_map(|(zone, capacity)| {
-            let spare = part(*capacity) - fair;
+            let spare = fraction(*capacity) - fair;
             (spare > f64::EPSILON).then(|| (Arc::clone(zone), spare / *capacity as f64))
         });
         let spillover: BTreeMap<_, _> = spillover.collect();
 
         // Rounding must not send a few calls away from a zone that has exactly its part.
-        let has_its_part = capacity > 0 && spillover.is_empty();
-        let local = if has_its_part {
+        let has_fair_share = capacity > 0 && spillover.is_empty();
+        let local = if has_fair_share {
             1.0
         } else {
-            (part(capacity) / fair).min(1.0)
+            (fraction(capacity) / fair).min(1.0)
         };
         Self { local, spillover }
     }
@@ -105,15 +105,15 @@ mod tests {
             prop_assume!(total > 0);
             let callers = 1.0 / capacities.len() as f64;
             let mut called: BTreeMap<Arc<str>, f64> = BTreeMap::new();
-            for own in by_zone.keys() {
-                let split = ZoneSplit::new(own, &by_zone);
-                *called.entry(Arc::clone(own)).or_default() += callers * split.local;
-                let whole: f64 = by_zone.iter().map(|(z, c)| split.spillover_weight(z, *c as u32)).sum();
-                prop_assert!(whole > 0.0 || split.local > 1.0 - 1e-9);
-                for (zone, capacity) in by_zone.iter().filter(|_| whole > 0.0) {
-                    let part = split.spillover_weight(zone, *capacity as u32) / whole;
+            for local_zone in by_zone.keys() {
+                let split = ZoneSplit::new(local_zone, &by_zone);
+                *called.entry(Arc::clone(local_zone)).or_default() += callers * split.local;
+                let total_weight: f64 = by_zone.iter().map(|(z, c)| split.spillover_weight(z, *c as u32)).sum();
+                prop_assert!(total_weight > 0.0 || split.local > 1.0 - 1e-9);
+                for (zone, capacity) in by_zone.iter().filter(|_| total_weight > 0.0) {
+                    let fraction = split.spillover_weight(zone, *capacity as u32) / total_weight;
                     *called.entry(Arc::clone(zone)).or_default() +=
-                        callers * (1.0 - split.local) * part;
+                        callers * (1.0 - split.local) * fraction;
                 }
             }
             for (zone, capacity) in &by_zone {

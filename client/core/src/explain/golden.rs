@@ -13,7 +13,7 @@ use GroupState::{Active, Dark};
 use InstanceStatus::{Draining, Ready, Starting, Suspect};
 
 /// An instance, with the state that this process has recorded for it.
-struct Known {
+struct InstanceFixture {
     instance: Instance,
     state: ConnectionState,
     failures: u32,
@@ -23,7 +23,7 @@ struct Known {
     milliseconds: u64,
 }
 
-fn known(id: &str, zone: &str, status: InstanceStatus, state: ConnectionState) -> Known {
+fn known(id: &str, zone: &str, status: InstanceStatus, state: ConnectionState) -> InstanceFixture {
     let instance = Instance {
         id: id.into(),
         address: format!("{id}.catalog:8080").into(),
@@ -33,7 +33,7 @@ fn known(id: &str, zone: &str, status: InstanceStatus, state: ConnectionState) -
         status,
         tls_identity: None,
     };
-    Known {
+    InstanceFixture {
         instance,
         state,
         failures: 0,
@@ -44,7 +44,7 @@ fn known(id: &str, zone: &str, status: InstanceStatus, state: ConnectionState) -
     }
 }
 
-fn scene() -> Vec<(Group, Vec<Known>)> {
+fn fixture() -> Vec<(Group, Vec<InstanceFixture>)> {
     let group = |name: &str, state, weight| Group {
         name: name.into(),
         state,
@@ -52,7 +52,7 @@ fn scene() -> Vec<(Group, Vec<Known>)> {
         instances: Vec::new(),
     };
     let good = |id: &str, zone: &str| known(id, zone, Ready, Connected);
-    let ejected = |id: &str| Known {
+    let ejected = |id: &str| InstanceFixture {
         ejected: true,
         failures: 7,
         milliseconds: 350,
@@ -64,7 +64,7 @@ fn scene() -> Vec<(Group, Vec<Known>)> {
         (
             group("v1", Active, 8_000),
             vec![
-                Known {
+                InstanceFixture {
                     in_flight: 3,
                     milliseconds: 12,
                     ..good("v1-0", "a")
@@ -76,7 +76,7 @@ fn scene() -> Vec<(Group, Vec<Known>)> {
                 known("v1-5", "a", Ready, Disconnected),
                 known("v1-6", "a", Draining, Connected),
                 known("v1-7", "a", Starting, Connected),
-                Known {
+                InstanceFixture {
                     in_flight: 800,
                     has_free_stream: false,
                     ..good("v1-8", "a")
@@ -103,10 +103,10 @@ fn scene() -> Vec<(Group, Vec<Known>)> {
     ]
 }
 
-fn explained() -> Explanation {
-    let scene = scene();
+fn explanation() -> Explanation {
+    let fixture = fixture();
     let now = Instant::now();
-    let groups = scene.iter().map(|(group, known)| Group {
+    let groups = fixture.iter().map(|(group, known)| Group {
         instances: known.iter().map(|known| known.instance.clone()).collect(),
         ..group.clone()
     });
@@ -121,7 +121,7 @@ fn explained() -> Explanation {
     };
     let mut endpoint_set = endpoint_set("a", now);
     endpoint_set.apply_view(Arc::new(view), Some(1), now, |address, _| {
-        let mut known = scene.iter().flat_map(|(_, known)| known);
+        let mut known = fixture.iter().flat_map(|(_, known)| known);
         let known = known
             .find(|known| known.instance.address == *address)
             .unwrap();
@@ -148,7 +148,7 @@ fn explained() -> Explanation {
 }
 
 /// Compares `text` with a file. Writes the file if `TRIMTAB_BLESS` is set.
-fn is_golden(name: &str, text: &str) {
+fn assert_golden(name: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("src/explain")
         .join(name);
@@ -161,11 +161,11 @@ fn is_golden(name: &str, text: &str) {
 
 #[test]
 fn the_table_is_as_it_was() {
-    is_golden("golden.txt", &format!("{}\n", explained()));
+    assert_golden("golden.txt", &format!("{}\n", explanation()));
 }
 
 #[test]
 fn json_of_explain_is_unchanged() {
-    let json = serde_json::to_string_pretty(&explained()).unwrap();
-    is_golden("golden.json", &format!("{json}\n"));
+    let json = serde_json::to_string_pretty(&explanation()).unwrap();
+    assert_golden("golden.json", &format!("{json}\n"));
 }

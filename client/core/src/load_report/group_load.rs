@@ -14,7 +14,7 @@ use trimtab_proto::v1::{MethodRequests, ResponseSamples};
 use crate::load_report::methods::{Key, Methods};
 use crate::load_report::samples::{Sample, Sampling};
 use crate::load_report::upload::Upload;
-use crate::load_report::waits::{Baseline, Waiting, Waits};
+use crate::load_report::waits::{Baseline, HangDetector, Waiting};
 use crate::metrics::GroupMetrics;
 use crate::outcome::Outcome;
 use crate::sticky::Bucket;
@@ -37,7 +37,7 @@ struct State {
     /// Calls that have started and not ended. A streaming call counts until its response body ends.
     in_flight: u32,
     last_request: Option<Instant>,
-    waits: Waits,
+    waits: HangDetector,
     /// Whether anything changed since the last report.
     has_changed: bool,
     counts: Counts,
@@ -111,10 +111,10 @@ pub struct InFlightRequest {
 
 #[derive(Debug, Clone, Copy)]
 enum Phase {
-    /// The call waits for its response headers. The number is its key in [`Waits`].
+    /// The call waits for its response headers. The number is its key in [`HangDetector`].
     Waiting(usize),
     /// The response headers have arrived.
-    Answered,
+    Responded,
     /// The call waited so long that it was counted as failed. Its end must not count again.
     Counted,
     /// An earlier attempt went to another group.
@@ -178,25 +178,25 @@ impl GroupLoad {
         }
     }
 
-    pub(crate) fn track_upload(&self, call: &mut InFlightRequest, upload: Arc<Upload>) {
-        if let Phase::Waiting(key) = call.phase {
+    pub(crate) fn track_upload(&self, request: &mut InFlightRequest, upload: Arc<Upload>) {
+        if let Phase::Waiting(key) = request.phase {
             self.state().waits.track_upload(key, Arc::clone(&upload));
         }
-        call.upload = Some(upload);
+        request.upload = Some(upload);
     }
 
     pub(crate) fn response_started(
         &self,
         instance: &str,
-        call: &mut InFlightRequest,
+        request: &mut InFlightRequest,
         now: Instant,
     ) {
-        call.latency = Some(now.saturating_duration_since(call.started));
-        if let Phase::Waiting(key) = call.phase {
+        request.latency = Some(now.saturating_duration_since(request.started));
+        if let Phase::Waiting(key) = request.phase {
             let waits = &mut self.state().waits;
-            waits.answered(instance, call.started, now);
-            call.phase = if waits.remove(key) {
-                Phase::Answered
+            waits.record_response(instance, request.started, now);
+            request.phase = if waits.remove(key) {
+                Phase::Responded
             } else {
                 Phase::Counted
             };
@@ -206,17 +206,17 @@ impl GroupLoad {
     pub(crate) fn sample_response(
         &self,
         group: &str,
-        call: &mut InFlightRequest,
+        request: &mut InFlightRequest,
         head: &response::Parts,
         now: Instant,
         random: impl FnOnce() -> f64,
     ) {
-        if self.sampling.is_on() && matches!(call.phase, Phase::Answered) {
+        if self.sampling.is_enabled() && matches!(request.phase, Phase::Responded) {
             let state = self.state();
-            let method = state.methods.name(call.key);
-            call.sample = self
+            let method = state.methods.name(request.key);
+            request.sample = self
                 .sampling
-                .begin(group, method, head, now, random())
+                .start_sample(group, method, head, now, random())
                 .map(Box::new);
         }
     }
@@ -224,11 +224,11 @@ impl GroupLoad {
     pub(crate) fn request_ended(
         &self,
         instance: &Arc<str>,
-        call: &InFlightRequest,
+        request: &InFlightRequest,
         outcome: Outcome,
         now: Instant,
     ) {
-        let sample = self.compare_sample(instance, call, outcome);
+        let sample = self.compare_sample(instance, request, outcome);
 
         let mut state = self.state();
         if let Some(sample) = sample {
@@ -240,9 +240,9 @@ impl GroupLoad {
             state.last_request = Some(now);
         }
 
-        if let Some(status) = state.end(instance, call, outcome, now) {
-            let duration = now.saturating_duration_since(call.started);
-            let latency = call.latency.unwrap_or(duration);
+        if let Some(status) = state.end(instance, request, outcome, now) {
+            let duration = now.saturating_duration_since(request.started);
+            let latency = request.latency.unwrap_or(duration);
 
             let class = status.outcome();
             let counts_for_instance = class != requests::Outcome::Success
@@ -251,15 +251,15 @@ impl GroupLoad {
                 .counts
                 .add(counts_for_instance.then_some(instance), class, latency);
             state.counts.retried +=
-                u64::from(call.is_retried && class == requests::Outcome::Failure);
+                u64::from(request.is_retried && class == requests::Outcome::Failure);
 
-            let count = state.methods.count(call.key, status);
+            let count = state.methods.count(request.key, status);
             count.latency_micros += latency.as_micros() as u64;
             count.body_micros += duration.saturating_sub(latency).as_micros() as u64;
-            count.response_bytes += call.response_bytes;
+            count.response_bytes += request.response_bytes;
         }
 
-        state.methods.close(call.key);
+        state.methods.close(request.key);
     }
 
     /// Compares the sample of a call with the responses of the control. Returns `None` if the call
@@ -267,16 +267,16 @@ impl GroupLoad {
     fn compare_sample(
         &self,
         instance: &str,
-        call: &InFlightRequest,
+        request: &InFlightRequest,
         outcome: Outcome,
     ) -> Option<ResponseSamples> {
-        let sample = call.sample.as_ref()?;
-        let status = call.final_status(outcome)?;
-        let is_answer = matches!(
+        let sample = request.sample.as_ref()?;
+        let status = request.final_status(outcome)?;
+        let is_healthy_response = matches!(
             status.outcome(),
             requests::Outcome::Success | requests::Outcome::Redirect
         );
-        if !is_answer {
+        if !is_healthy_response {
             return None;
         }
 
@@ -284,11 +284,11 @@ impl GroupLoad {
         Some(ResponseSamples {
             method: sample.method.clone(),
             status: status.number(),
-            bucket_set: call.key.bucket_set.map(u32::from),
+            bucket_set: request.key.bucket_set.map(u32::from),
             instance_id: instance.to_owned(),
             has_fields: comparison.has_fields,
             is_compressed: comparison.is_compressed,
-            missing_features: comparison.lost,
+            missing_features: comparison.missing,
             responses: 0,
         })
     }
@@ -301,7 +301,7 @@ impl GroupLoad {
     }
 
     /// Records a call that a rule gave to this group, and that no instance accepted.
-    pub(super) fn request_refused(&self) {
+    pub(super) fn record_no_instance(&self) {
         let mut state = self.state();
         let key = state.methods.open(None, None);
         state.count_failure(None, key, Status::NO_INSTANCE);
@@ -330,10 +330,10 @@ impl GroupLoad {
     /// Counts the calls that hang as failed. `baseline` has the usual waits of the whole service.
     pub(super) fn count_hanging(&self, baseline: Option<Baseline>, now: Instant) {
         let mut state = self.state();
-        for call in state.waits.take_hanging(baseline, now) {
-            state.count_failure(Some(&call.instance), call.key, Status::TIMEOUT);
+        for request in state.waits.take_hanging(baseline, now) {
+            state.count_failure(Some(&request.instance), request.key, Status::TIMEOUT);
         }
-        state.waits.forget_old(now);
+        state.waits.rotate_window(now);
     }
 
     /// Takes the counts since the last report. `in_flight` is left at 0, because it must also
@@ -372,36 +372,41 @@ impl State {
     fn end(
         &mut self,
         instance: &Arc<str>,
-        call: &InFlightRequest,
+        request: &InFlightRequest,
         outcome: Outcome,
         now: Instant,
     ) -> Option<Status> {
-        match call.phase {
+        match request.phase {
             Phase::Waiting(key) => {
-                if outcome.is_answer() {
-                    self.waits.answered(instance, call.started, now);
+                if outcome.is_healthy_response() {
+                    self.waits.record_response(instance, request.started, now);
                 }
                 // A call that hung was counted as failed while it waited.
                 if !self.waits.remove(key) {
                     return None;
                 }
             }
-            Phase::Answered => {}
+            Phase::Responded => {}
             Phase::Counted => return None,
             Phase::Fallback => {
                 let has_failed =
-                    call.final_status(outcome)?.outcome() == requests::Outcome::Failure;
+                    request.final_status(outcome)?.outcome() == requests::Outcome::Failure;
                 self.counts.fallback_requests += 1;
                 self.counts.fallback_errors += u64::from(has_failed);
-                self.counts.retried += u64::from(has_failed && call.is_retried);
+                self.counts.retried += u64::from(has_failed && request.is_retried);
                 return None;
             }
         }
 
-        match call.final_status(outcome) {
+        match request.final_status(outcome) {
             None if outcome == Outcome::NotSent => None,
-            None if self.waits.give_up(instance, call.started, now) => Some(Status::TIMEOUT),
-            None => Some(Status::CANCELLED),
+            None if self
+                .waits
+                .record_cancellation(instance, request.started, now) =>
+            {
+                Some(Status::TIMEOUT)
+            }
+            None => Some(Status::CANCELED),
             status => status,
         }
     }
@@ -431,15 +436,15 @@ impl InFlightRequest {
             return outcome;
         };
 
-        let is_explained = match outcome {
+        let caused_by_upload = match outcome {
             Outcome::Success | Outcome::NotSent | Outcome::UploadFailed => false,
             // Closing a stream that's had its response is routine.
-            Outcome::Cancelled if self.latency.is_some() => false,
-            Outcome::Cancelled | Outcome::Abandoned | Outcome::Overtaken => {
-                upload.explains_delay(self.started, now)
+            Outcome::Canceled if self.latency.is_some() => false,
+            Outcome::Canceled | Outcome::Abandoned | Outcome::Superseded => {
+                upload.caused_delay(self.started, now)
             }
             Outcome::Failure if self.status == Status::TIMEOUT => {
-                upload.explains_delay(self.started, now)
+                upload.caused_delay(self.started, now)
             }
             // The server accepted the stream, so an idle request body is normal.
             Outcome::Failure | Outcome::Overloaded if self.latency.is_some() => upload.has_failed(),
@@ -447,9 +452,9 @@ impl InFlightRequest {
             | Outcome::ClientError
             | Outcome::Reset
             | Outcome::ConnectionLost
-            | Outcome::Overloaded => upload.explains_error(now),
+            | Outcome::Overloaded => upload.caused_error(now),
         };
-        if is_explained {
+        if caused_by_upload {
             Outcome::UploadFailed
         } else {
             outcome
@@ -469,7 +474,7 @@ impl InFlightRequest {
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost | Outcome::Overloaded => {
                 self.failure_status(outcome)
             }
-            Outcome::UploadFailed => Status::CANCELLED,
+            Outcome::UploadFailed => Status::CANCELED,
             // In the remaining cases, the call was not sent or the caller gave it up.
             _ if !has_response => return None,
             _ if self.status == Status::OK => Status::STREAM_CLOSED,
@@ -516,7 +521,7 @@ impl Counts {
 
     fn add(&mut self, instance: Option<&Arc<str>>, outcome: requests::Outcome, latency: Duration) {
         match outcome {
-            requests::Outcome::Cancelled => return,
+            requests::Outcome::Canceled => return,
             requests::Outcome::Success => {
                 self.latency_total += latency;
                 self.latencies.count(latency);

@@ -56,8 +56,8 @@ impl Methods {
         };
 
         let method = self.keys.get(name).copied().unwrap_or_else(|| {
-            let has_room = self.keys.len() < METHODS_MAX && method::is_valid(name);
-            let name = if has_room { name } else { method::OTHER };
+            let has_capacity = self.keys.len() < METHODS_MAX && method::is_valid(name);
+            let name = if has_capacity { name } else { method::OTHER };
             let new = || Method {
                 name: name.into(),
                 ..Method::default()

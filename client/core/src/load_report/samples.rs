@@ -12,7 +12,7 @@ use crate::response_features::{Comparison, Reader, Sampler};
 #[derive(Debug, Default)]
 pub(super) struct Sampling {
     /// Whether `rollout` is set. Calls read this, so they take no lock while there is no rollout.
-    is_on: AtomicBool,
+    is_enabled: AtomicBool,
     rollout: Mutex<Option<Rollout>>,
 }
 
@@ -43,15 +43,15 @@ impl Sampling {
                 sampler: Sampler::default(),
             });
         }
-        self.is_on.store(canary.is_some(), Ordering::Relaxed);
+        self.is_enabled.store(canary.is_some(), Ordering::Relaxed);
     }
 
-    pub(super) fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Relaxed)
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Relaxed)
     }
 
     /// Returns the sample, if this response is one.
-    pub(super) fn begin(
+    pub(super) fn start_sample(
         &self,
         group: &str,
         method: &str,

@@ -27,7 +27,7 @@ impl Caller {
     }
 
     /// A caller that has reported 100 answers of v1, each after this time.
-    fn used_to(wait: Duration) -> Self {
+    fn with_baseline(wait: Duration) -> Self {
         let mut caller = Self::new();
         (0..100).for_each(|_| caller.call("v1", wait, Outcome::Success));
         caller.report("v1");
@@ -87,9 +87,9 @@ fn reports_have_the_calls_since_the_last_report() {
 
 #[test]
 fn call_that_hangs_fails_once_whatever_its_end() {
-    for outcome in [Outcome::Success, Outcome::Failure, Outcome::Cancelled] {
+    for outcome in [Outcome::Success, Outcome::Failure, Outcome::Canceled] {
         for group in ["v1", "v2"] {
-            let mut caller = Caller::used_to(ms(5));
+            let mut caller = Caller::with_baseline(ms(5));
             let call = caller.start(group);
             for expected in [(0, 0), (1, 1), (0, 0)] {
                 caller.now += ms(3_000);
@@ -104,7 +104,7 @@ fn call_that_hangs_fails_once_whatever_its_end() {
 
 #[test]
 fn slow_answers_of_a_canary_do_not_become_usual() {
-    let mut caller = Caller::used_to(ms(5));
+    let mut caller = Caller::with_baseline(ms(5));
     (0..10).for_each(|_| caller.call("v2", ms(20_000), Outcome::Success));
     caller.report("v2");
     let _call = caller.start("v2");
@@ -114,7 +114,7 @@ fn slow_answers_of_a_canary_do_not_become_usual() {
 
 #[test]
 fn calls_that_hang_fail_also_when_their_group_has_most_answers() {
-    let mut caller = Caller::used_to(ms(5));
+    let mut caller = Caller::with_baseline(ms(5));
     (0..200).for_each(|_| caller.call("v2", ms(5), Outcome::Success));
     let _hanging = caller.start("v2");
     let mut failed = 0;
@@ -150,34 +150,34 @@ fn long_polls_do_not_fail() {
 
 #[test]
 fn long_stream_that_the_caller_drops_is_a_success() {
-    let mut caller = Caller::used_to(ms(5));
+    let mut caller = Caller::with_baseline(ms(5));
     let mut call = caller.start("v2");
     let v2 = caller.loads.group(&"v2".into());
     v2.response_started("v2", &mut call, caller.now);
     caller.now += ms(3_600_000);
     assert_eq!(caller.report("v2"), (0, 0));
-    caller.end("v2", &call, Outcome::Cancelled);
+    caller.end("v2", &call, Outcome::Canceled);
     assert_eq!(caller.report("v2"), (1, 0));
 }
 
 #[test]
 fn call_that_is_given_up_fails_only_after_an_unusual_wait() {
     for (baseline, wait, expected) in [(5, 50, (0, 0)), (5, 200, (1, 1)), (900, 1_000, (0, 0))] {
-        let mut caller = Caller::used_to(ms(baseline));
-        caller.call("v2", ms(wait), Outcome::Cancelled);
+        let mut caller = Caller::with_baseline(ms(baseline));
+        caller.call("v2", ms(wait), Outcome::Canceled);
         assert_eq!(caller.report("v2"), expected, "{baseline} ms, {wait} ms");
     }
 }
 
 #[test]
 fn early_hedges_fail_only_an_instance_that_answers_nothing() {
-    let mut caller = Caller::used_to(ms(2));
+    let mut caller = Caller::with_baseline(ms(2));
     for _ in 0..20 {
-        caller.call("v2", ms(20), Outcome::Overtaken);
+        caller.call("v2", ms(20), Outcome::Superseded);
         caller.call("v2", ms(2), Outcome::Success);
     }
     assert_eq!(caller.report("v2"), (20, 0));
-    (0..20).for_each(|_| caller.call("v2", ms(20), Outcome::Overtaken));
+    (0..20).for_each(|_| caller.call("v2", ms(20), Outcome::Superseded));
     assert_eq!(caller.report("v2"), (16, 16));
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// No server gives up on a body this quickly, so an earlier error has some other cause.
-const SERVER_PATIENCE_MIN: Duration = Duration::from_secs(1);
+const SERVER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The progress of a streamed request body.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl Upload {
     }
 
     /// Whether the body failed, or the request has spent most of its time waiting for it.
-    pub(super) fn explains_delay(&self, started: Instant, now: Instant) -> bool {
+    pub(super) fn caused_delay(&self, started: Instant, now: Instant) -> bool {
         let state = self.state();
         let elapsed = now.saturating_duration_since(started);
 
@@ -58,10 +58,10 @@ impl Upload {
     }
 
     /// Whether the body failed, or the server may have given up waiting for the rest of it.
-    pub(super) fn explains_error(&self, now: Instant) -> bool {
+    pub(super) fn caused_error(&self, now: Instant) -> bool {
         let state = self.state();
         let is_overdue =
-            state.stalled_since.is_some() && state.total_stall(now) >= SERVER_PATIENCE_MIN;
+            state.stalled_since.is_some() && state.total_stall(now) >= SERVER_READ_TIMEOUT_MIN;
         state.has_failed || is_overdue
     }
 
@@ -87,12 +87,12 @@ mod tests {
         let upload = Upload::default();
 
         upload.stall(start);
-        assert!(!upload.explains_error(at(10)));
-        assert!(upload.explains_error(at(3_000)));
+        assert!(!upload.caused_error(at(10)));
+        assert!(upload.caused_error(at(3_000)));
 
         upload.resume(at(3_000));
-        assert!(!upload.explains_error(at(3_010)));
-        assert!(upload.explains_delay(start, at(3_010)));
-        assert!(!upload.explains_delay(start, at(3_500)));
+        assert!(!upload.caused_error(at(3_010)));
+        assert!(upload.caused_delay(start, at(3_010)));
+        assert!(!upload.caused_delay(start, at(3_500)));
     }
 }

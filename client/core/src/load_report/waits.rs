@@ -14,13 +14,13 @@ use crate::load_report::methods::Key;
 use crate::load_report::upload::Upload;
 
 /// A wait is far longer than usual if it is this many times as long.
-const FAR: u32 = 4;
+const HANG_FACTOR: u32 = 4;
 
 /// A call that still waits never hangs before this time.
-const HANG_LIMIT_MIN: Duration = Duration::from_secs(5);
+const HANG_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// A call that is given up does not hang if its instance was silent for less than this time.
-const SILENCE_MIN: Duration = Duration::from_millis(100);
+const UNRESPONSIVE_MIN: Duration = Duration::from_millis(100);
 
 /// A call without an answer may be a long poll. Its wait counts as usual up to this time. This is
 /// also the longest usual wait of a service that has not answered yet.
@@ -28,23 +28,23 @@ const LONG_POLL: Duration = Duration::from_secs(30);
 
 /// A group needs this many answers before it can lower the wait that counts as a long poll. With
 /// fewer, it may have had no long poll by chance.
-const ANSWERS_MIN: u64 = 100;
+const RESPONSES_MIN: u64 = 100;
 
 /// Answers are remembered for one to two times this period.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// The waits of the calls to one group.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
+pub(super) struct HangDetector {
     /// The calls without response headers. An entry is `None` if its call was already counted as
     /// failed.
     waiting: Slab<Option<Waiting>>,
-    current: Answers,
-    previous: Answers,
+    current: ResponseTimes,
+    previous: ResponseTimes,
     period_start: Option<Instant>,
-    last_answer: Option<Instant>,
+    last_response: Option<Instant>,
     /// The start of the first call to each instance that was given up since its last answer.
-    silent_since: BTreeMap<Arc<str>, Instant>,
+    unresponsive_since: BTreeMap<Arc<str>, Instant>,
     /// What was usual for the service at the last report.
     service_baseline: Option<Baseline>,
 }
@@ -59,7 +59,7 @@ pub(super) struct Waiting {
 }
 
 #[derive(Debug, Default)]
-struct Answers {
+struct ResponseTimes {
     waits: Latencies,
     longest: Duration,
 }
@@ -68,7 +68,7 @@ struct Answers {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Baseline {
     /// The number of answers that these times come from.
-    answers: u64,
+    responses: u64,
     median: Duration,
     longest: Duration,
     /// How long the group's oldest call has waited while other calls were answered.
@@ -78,62 +78,69 @@ pub(super) struct Baseline {
 impl Baseline {
     /// Combines the baselines of a service's groups. Returns `None` if there are none.
     pub(super) fn from_groups(groups: &[Baseline]) -> Option<Baseline> {
-        let main = *groups.iter().max_by_key(|group| group.answers)?;
+        let main = *groups.iter().max_by_key(|group| group.responses)?;
 
         // Late in a rollout the canary has most answers, and its calls that hang look like long
         // polls. Real long polls would show in the other groups too, so the shortest such wait of
         // any group is used.
-        let others = groups.iter().filter(|group| group.answers >= ANSWERS_MIN);
+        let others = groups
+            .iter()
+            .filter(|group| group.responses >= RESPONSES_MIN);
         let long_poll = others.fold(main.long_poll, |least, group| least.min(group.long_poll));
         Some(Baseline { long_poll, ..main })
     }
 }
 
-impl Waits {
-    /// Adds a call. Returns its key for [`Waits::remove`].
-    pub(super) fn insert(&mut self, call: Waiting) -> usize {
-        self.waiting.insert(Some(call))
+impl HangDetector {
+    /// Adds a call. Returns its key for [`HangDetector::remove`].
+    pub(super) fn insert(&mut self, request: Waiting) -> usize {
+        self.waiting.insert(Some(request))
     }
 
     pub(super) fn track_upload(&mut self, key: usize, upload: Arc<Upload>) {
-        if let Some(Some(call)) = self.waiting.get_mut(key) {
-            call.upload = Some(upload);
+        if let Some(Some(request)) = self.waiting.get_mut(key) {
+            request.upload = Some(upload);
         }
     }
 
-    /// Removes a call. Returns `false` if [`Waits::take_hanging`] has already returned the call.
+    /// Removes a call. Returns `false` if [`HangDetector::take_hanging`] has already returned the call.
     pub(super) fn remove(&mut self, key: usize) -> bool {
         self.waiting.try_remove(key).flatten().is_some()
     }
 
     /// Records a response that is not a failure.
-    pub(super) fn answered(&mut self, instance: &str, started: Instant, now: Instant) {
+    pub(super) fn record_response(&mut self, instance: &str, started: Instant, now: Instant) {
         let wait = now.saturating_duration_since(started);
         self.current.waits.count(wait);
         self.current.longest = self.current.longest.max(wait);
-        self.last_answer = Some(now);
-        self.silent_since.remove(instance);
+        self.last_response = Some(now);
+        self.unresponsive_since.remove(instance);
     }
 
     /// Records that a call was given up without a response. Returns whether it hung.
     ///
     /// Hedges and short timeouts end each call early. So the silence of the instance is measured
     /// across consecutive calls.
-    pub(super) fn give_up(&mut self, instance: &Arc<str>, started: Instant, now: Instant) -> bool {
+    pub(super) fn record_cancellation(
+        &mut self,
+        instance: &Arc<str>,
+        started: Instant,
+        now: Instant,
+    ) -> bool {
         let baseline = self.service_baseline.or_else(|| self.baseline());
         let median = baseline.map_or(Duration::ZERO, |baseline| baseline.median);
         // A call that was given up within twice the median wait says nothing about the instance,
         // because a healthy instance often needs that long.
-        if now.saturating_duration_since(started) < median * FAR / 2 {
+        if now.saturating_duration_since(started) < median * HANG_FACTOR / 2 {
             return false;
         }
 
-        let first_given_up = *self
-            .silent_since
+        let first_canceled = *self
+            .unresponsive_since
             .entry(Arc::clone(instance))
             .or_insert(started);
-        let since = started.min(first_given_up);
-        now.saturating_duration_since(since) >= SILENCE_MIN.max(median * FAR)
+        let since = started.min(first_canceled);
+        now.saturating_duration_since(since) >= UNRESPONSIVE_MIN.max(median * HANG_FACTOR)
     }
 
     /// The usual waits of this group. `None` without recent answers.
@@ -147,16 +154,16 @@ impl Waits {
         let oldest = self
             .waiting
             .iter()
-            .flat_map(|(_, call)| call)
-            .map(|call| call.started)
+            .flat_map(|(_, request)| request)
+            .map(|request| request.started)
             .min();
-        let long_poll = match (self.last_answer, oldest) {
-            (Some(answer), Some(oldest)) => answer.saturating_duration_since(oldest),
+        let long_poll = match (self.last_response, oldest) {
+            (Some(response_at), Some(oldest)) => response_at.saturating_duration_since(oldest),
             _ => Duration::ZERO,
         };
 
         Some(Baseline {
-            answers: waits.requests(),
+            responses: waits.requests(),
             median,
             longest: self.current.longest.max(self.previous.longest),
             long_poll: long_poll.min(LONG_POLL),
@@ -174,26 +181,26 @@ impl Waits {
         let longest = self.service_baseline.map_or(LONG_POLL, |baseline| {
             baseline.longest.max(baseline.long_poll)
         });
-        let time_limit = HANG_LIMIT_MIN.max(longest * FAR);
+        let hang_timeout = HANG_TIMEOUT_MIN.max(longest * HANG_FACTOR);
 
-        let hangs = |call: &mut Waiting| {
-            let upload = call.upload.as_ref();
-            now.saturating_duration_since(call.started) >= time_limit
-                && !upload.is_some_and(|upload| upload.explains_delay(call.started, now))
+        let is_hanging = |request: &mut Waiting| {
+            let upload = request.upload.as_ref();
+            now.saturating_duration_since(request.started) >= hang_timeout
+                && !upload.is_some_and(|upload| upload.caused_delay(request.started, now))
         };
         self.waiting
             .iter_mut()
-            .filter_map(|(_, call)| call.take_if(hangs))
+            .filter_map(|(_, request)| request.take_if(is_hanging))
             .collect()
     }
 
     /// Forgets what is older than the previous period.
-    pub(super) fn forget_old(&mut self, now: Instant) {
+    pub(super) fn rotate_window(&mut self, now: Instant) {
         let start = *self.period_start.get_or_insert(now);
         if now.saturating_duration_since(start) >= PERIOD {
             self.period_start = Some(now);
             self.previous = std::mem::take(&mut self.current);
-            self.silent_since.retain(|_, since| *since >= start);
+            self.unresponsive_since.retain(|_, since| *since >= start);
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{FIELD, Features, UTF_8, head, identifier};
 const BYTES_MAX: usize = 8 << 10;
 
 /// The longest start of a character that can be cut off.
-const CUT_BYTES_MAX: usize = 3;
+const PARTIAL_CHAR_BYTES_MAX: usize = 3;
 
 /// Reads one response while it passes.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Reader {
     format: Option<Format>,
     start: Vec<u8>,
     /// Whether the body has more bytes than `start`.
-    is_cut: bool,
+    is_truncated: bool,
     has_ended: bool,
 }
 
@@ -50,17 +50,17 @@ impl Reader {
             format: if is_read { format } else { None },
             features,
             start: Vec::new(),
-            is_cut: false,
+            is_truncated: false,
             has_ended: false,
         }
     }
 
     /// Adds the next part of the body.
     pub fn add(&mut self, data: &impl Buf) {
-        if self.format.is_some() && !self.is_cut {
+        if self.format.is_some() && !self.is_truncated {
             let length = data.chunk().len().min(BYTES_MAX - self.start.len());
             self.start.extend_from_slice(&data.chunk()[..length]);
-            self.is_cut = length < data.remaining();
+            self.is_truncated = length < data.remaining();
         }
     }
 
@@ -71,19 +71,23 @@ impl Reader {
 
     /// The traits of all that was added.
     pub fn features(&self) -> Features {
-        let is_whole = self.has_ended && !self.is_cut;
+        let is_complete = self.has_ended && !self.is_truncated;
         let mut features = self.features.clone();
         features.was_read = self.format.is_some();
 
         match self.format {
             None => {}
-            Some(Format::Grpc) => add_field_numbers(&mut features, &self.start, is_whole),
+            Some(Format::Grpc) => add_field_numbers(&mut features, &self.start, is_complete),
             Some(format) => {
                 let valid = str::from_utf8(&self.start)
                     .map_or_else(|error| error.valid_up_to(), |text| text.len());
                 // The start of a longer body can end within a character. That must not count as
                 // invalid UTF-8.
-                let invalid_bytes_max = if is_whole { 0 } else { CUT_BYTES_MAX };
+                let invalid_bytes_max = if is_complete {
+                    0
+                } else {
+                    PARTIAL_CHAR_BYTES_MAX
+                };
                 if self.start.len() - valid <= invalid_bytes_max {
                     features.add(UTF_8.to_owned());
                 }
@@ -93,7 +97,7 @@ impl Reader {
                     // GraphQL and JSON:API send errors as a list. A release may stop sending those.
                     features.has_items = has_items(&self.start)
                         && !features.names.iter().any(|name| name == "field errors");
-                    features.knows_fields = is_whole;
+                    features.knows_fields = is_complete;
                 }
             }
         }
@@ -122,15 +126,15 @@ fn has_items(json: &[u8]) -> bool {
 }
 
 /// Finds the top-level fields of the first message. Protobuf leaves out a field that is empty.
-fn add_field_numbers(features: &mut Features, body: &[u8], is_whole: bool) {
+fn add_field_numbers(features: &mut Features, body: &[u8], is_complete: bool) {
     // A frame has a flag for compression, and the length of its message.
     let Some((&[0, a, b, c, d], rest)) = body.split_first_chunk() else {
-        features.knows_fields = is_whole && body.is_empty();
+        features.knows_fields = is_complete && body.is_empty();
         return;
     };
 
-    let whole = rest.get(..u32::from_be_bytes([a, b, c, d]) as usize);
-    let mut message = whole.unwrap_or(rest);
+    let full_message = rest.get(..u32::from_be_bytes([a, b, c, d]) as usize);
+    let mut message = full_message.unwrap_or(rest);
     while !message.is_empty() {
         let Ok((number, wire_type)) = decode_key(&mut message) else {
             return;
@@ -141,5 +145,5 @@ fn add_field_numbers(features: &mut Features, body: &[u8], is_whole: bool) {
         }
     }
 
-    features.knows_fields = whole.is_some();
+    features.knows_fields = full_message.is_some();
 }

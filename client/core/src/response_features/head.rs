@@ -6,7 +6,7 @@ use super::{Features, identifier};
 
 /// Headers that are no traits. They describe the connection, the server, a cache or the kind of
 /// compression, and a healthy release can change any of that.
-const LEFT_OUT: [&str; 14] = [
+const IGNORED_HEADERS: [&str; 14] = [
     "accept-ranges",
     "age",
     "connection",
@@ -25,7 +25,7 @@ const LEFT_OUT: [&str; 14] = [
 
 /// More headers that are no traits. Browsers no longer read them, so a new version of a framework
 /// may drop them.
-const OBSOLETE: [&str; 6] = [
+const OBSOLETE_HEADERS: [&str; 6] = [
     "expect-ct",
     "p3p",
     "public-key-pins",
@@ -65,7 +65,10 @@ pub(super) fn features(headers: &HeaderMap) -> Features {
     }
 
     for name in headers.keys().filter_map(|name| identifier(name.as_ref())) {
-        if !LEFT_OUT.contains(&name) && !OBSOLETE.contains(&name) && !name.starts_with("x-envoy-") {
+        if !IGNORED_HEADERS.contains(&name)
+            && !OBSOLETE_HEADERS.contains(&name)
+            && !name.starts_with("x-envoy-")
+        {
             features.add(format!("header {name}"));
         }
     }

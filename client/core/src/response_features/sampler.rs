@@ -10,17 +10,17 @@ const KINDS_MAX: usize = 256;
 
 /// The most traits that are followed in one [`Profile`], and the most that one sample reports.
 const NAMES_MAX: usize = 64;
-const LOST_MAX: usize = 8;
+const MISSING_MAX: usize = 8;
 
 /// The control must have had so many samples before anything is compared.
 const SAMPLES_MIN: u32 = 5;
 
 /// Only so many samples of the control are learned. If the control breaks later, its errors must
 /// not become the usual responses, because a healthy canary would lack their traits.
-const SAMPLES_LEARNED: u32 = 32;
+const BASELINE_SAMPLES: u32 = 32;
 
 /// A trait is usual if this share of the control's samples has it.
-const USUAL: f64 = 0.9;
+const EXPECTED_RATIO: f64 = 0.9;
 
 /// How many empty lists in a row a release may return while the other release returns items. An
 /// identical release reaches this streak in at most 1 of 1,000 samples.
@@ -37,7 +37,7 @@ pub struct Sampler(BTreeMap<u16, BTreeMap<String, Kind>>);
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Comparison {
     /// The usual traits that it lacks: the first 8 by name.
-    pub lost: Vec<String>,
+    pub missing: Vec<String>,
     /// Whether any fields could be compared.
     pub has_fields: bool,
     /// Whether the headers say that the body is compressed.
@@ -88,9 +88,9 @@ impl Sampler {
         now: Instant,
         random: f64,
     ) -> bool {
-        let has_room = self.0.values().map(BTreeMap::len).sum::<usize>() < KINDS_MAX;
+        let has_capacity = self.0.values().map(BTreeMap::len).sum::<usize>() < KINDS_MAX;
         let kinds = self.0.entry(status).or_default();
-        if has_room && !kinds.contains_key(method) {
+        if has_capacity && !kinds.contains_key(method) {
             let new = Kind {
                 requests: [(0.0, now); 2],
                 headers: Profile::default(),
@@ -161,13 +161,17 @@ impl Kind {
     }
 
     fn compare(&self, features: &Features, expects_items: bool) -> Comparison {
-        let items = self.items.usual().filter(|_| expects_items);
-        let usual = self.headers.usual().chain(self.bodies.usual()).chain(items);
-        let lost: BTreeSet<_> = usual.filter(|name| features.lacks(name)).collect();
+        let items = self.items.expected().filter(|_| expects_items);
+        let expected = self
+            .headers
+            .expected()
+            .chain(self.bodies.expected())
+            .chain(items);
+        let missing: BTreeSet<_> = expected.filter(|name| features.lacks(name)).collect();
 
-        let mut in_body = self.bodies.usual().chain(self.items.usual());
+        let mut in_body = self.bodies.expected().chain(self.items.expected());
         Comparison {
-            lost: lost.into_iter().take(LOST_MAX).cloned().collect(),
+            missing: missing.into_iter().take(MISSING_MAX).cloned().collect(),
             is_compressed: features.is_compressed,
             has_fields: features.knows_fields && in_body.any(|name| name.starts_with(FIELD)),
         }
@@ -181,25 +185,25 @@ impl Kind {
 
         // A control that breaks later may send its errors as a list, so items are only learned
         // from the first bodies too.
-        if features.has_items && self.bodies.samples < SAMPLES_LEARNED {
+        if features.has_items && self.bodies.samples < BASELINE_SAMPLES {
             self.items.learn(features, is_body_feature);
         }
     }
 }
 
 impl Profile {
-    fn usual(&self) -> impl Iterator<Item = &String> {
+    fn expected(&self) -> impl Iterator<Item = &String> {
         self.shares
             .iter()
-            .filter(|(_, share)| **share >= USUAL && self.samples >= SAMPLES_MIN)
+            .filter(|(_, share)| **share >= EXPECTED_RATIO && self.samples >= SAMPLES_MIN)
             .map(|(name, _)| name)
     }
 
     /// Updates the shares of the traits with a sample of the control. A trait that most samples
     /// lack is forgotten. Otherwise names that are data, such as ids, would use up the room for
     /// traits.
-    fn learn(&mut self, features: &Features, learns: fn(&str) -> bool) {
-        if self.samples == SAMPLES_LEARNED {
+    fn learn(&mut self, features: &Features, should_learn: fn(&str) -> bool) {
+        if self.samples == BASELINE_SAMPLES {
             return;
         }
         self.samples += 1;
@@ -211,7 +215,7 @@ impl Profile {
             has || *share >= 0.5
         });
 
-        for name in features.names.iter().filter(|name| learns(name)) {
+        for name in features.names.iter().filter(|name| should_learn(name)) {
             if self.shares.len() < NAMES_MAX && !self.shares.contains_key(name) {
                 self.shares.insert(name.clone(), weight);
             }
@@ -245,7 +249,7 @@ mod tests {
 
     /// Alternates between the releases, which each cycle through their bodies. Returns everything
     /// that the canary was reported to lack.
-    fn lost_fields(control: &[&str], canary: &[&str]) -> Vec<String> {
+    fn missing_fields(control: &[&str], canary: &[&str]) -> Vec<String> {
         let json = http::HeaderValue::from_static("application/json");
         let headers = http::HeaderMap::from_iter([(http::header::CONTENT_TYPE, json)]);
         let read = |body: &&str| {
@@ -257,17 +261,17 @@ mod tests {
 
         let mut sampler = Sampler::default();
         sampler.wants(KIND, false, Instant::now(), 0.0);
-        let mut lost = BTreeSet::new();
+        let mut missing = BTreeSet::new();
         for (control, canary) in control.iter().cycle().zip(canary.iter().cycle()).take(100) {
             sampler.compare(KIND, false, &read(control));
-            lost.extend(
+            missing.extend(
                 sampler
                     .compare(KIND, true, &read(canary))
                     .unwrap_or_default()
-                    .lost,
+                    .missing,
             );
         }
-        lost.into_iter().collect()
+        missing.into_iter().collect()
     }
 
     #[test]
@@ -276,17 +280,20 @@ mod tests {
         let control = [empty, r#"{"items": [ {"price": 1} ]}"#];
         let renamed = [empty, r#"{"items": [ {"cost": 1} ]}"#];
 
-        assert_eq!(lost_fields(&control, &control), [""; 0]);
-        assert_eq!(lost_fields(&control, &renamed), ["field price"]);
-        assert_eq!(lost_fields(&control, &[empty]), ["field price"]);
-        assert_eq!(lost_fields(&control, &["[]", control[1]]), ["field items"]);
+        assert_eq!(missing_fields(&control, &control), [""; 0]);
+        assert_eq!(missing_fields(&control, &renamed), ["field price"]);
+        assert_eq!(missing_fields(&control, &[empty]), ["field price"]);
+        assert_eq!(
+            missing_fields(&control, &["[]", control[1]]),
+            ["field items"]
+        );
     }
 
     #[test]
     fn release_may_stop_sending_lists_of_errors() {
         let success = r#"{"data": 1}"#;
         let error = r#"{"errors": [{"message": "no"}]}"#;
-        assert_eq!(lost_fields(&[success, error], &[success]), [""; 0]);
+        assert_eq!(missing_fields(&[success, error], &[success]), [""; 0]);
     }
 
     #[test]
@@ -304,7 +311,7 @@ mod tests {
             sampler.wants((&format!("GET /{sample}"), 200), false, now, 0.0);
         }
         let compared = sampler.compare(KIND, true, &features(Vec::new()));
-        assert_eq!(compared.unwrap().lost, ["header etag"]);
+        assert_eq!(compared.unwrap().missing, ["header etag"]);
         assert_eq!(sampler.0[&200].len(), KINDS_MAX);
         assert_eq!(sampler.0[&200][KIND.0].headers.shares.len(), NAMES_MAX);
     }

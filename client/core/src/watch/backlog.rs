@@ -83,7 +83,7 @@ impl Chain {
 
 enum InstanceChange {
     Removed,
-    Whole(Instance),
+    Upsert(Instance),
     Status(i32),
 }
 
@@ -119,7 +119,7 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
     for (id, change) in instances {
         match change {
             InstanceChange::Removed => merged.removed_instances.push(id),
-            InstanceChange::Whole(instance) => merged.instances.push(instance),
+            InstanceChange::Upsert(instance) => merged.instances.push(instance),
             InstanceChange::Status(status) => {
                 merged.statuses.push(InstanceStatusChange { id, status });
             }
@@ -133,11 +133,11 @@ fn move_instances(delta: &mut ViewDelta, changes: &mut BTreeMap<String, Instance
         changes.insert(id, InstanceChange::Removed);
     }
     for instance in take(&mut delta.instances) {
-        changes.insert(instance.id.clone(), InstanceChange::Whole(instance));
+        changes.insert(instance.id.clone(), InstanceChange::Upsert(instance));
     }
     for InstanceStatusChange { id, status } in take(&mut delta.statuses) {
         match changes.get_mut(&id) {
-            Some(InstanceChange::Whole(instance)) => instance.status = status,
+            Some(InstanceChange::Upsert(instance)) => instance.status = status,
             _ => {
                 changes.insert(id, InstanceChange::Status(status));
             }

@@ -16,7 +16,7 @@ use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
 /// The maximum weight and capacity in the protocol. Larger values are clamped, so that sums do not
 /// overflow.
-const PARTS_MAX: u32 = 10_000;
+const WEIGHT_MAX: u32 = 10_000;
 
 /// Creates a view from a message and from instances with their groups. The instances must be sorted
 /// by id.
@@ -39,7 +39,7 @@ pub(super) fn view_from_wire(
     let route = message.route.as_ref();
     for weight in route.iter().flat_map(|route| &route.weights) {
         let name = weight.group.as_str().into();
-        group_entry(&mut groups, name).weight = weight.basis_points.min(PARTS_MAX);
+        group_entry(&mut groups, name).weight = weight.basis_points.min(WEIGHT_MAX);
     }
 
     let order = message.route().bucket_order.iter();
@@ -178,7 +178,7 @@ pub(super) fn instance_from_wire(instance: wire::Instance) -> Instance {
         id: instance.id.into(),
         address: instance.address.into(),
         zone: instance.zone.into(),
-        capacity: instance.capacity.clamp(1, PARTS_MAX),
+        capacity: instance.capacity.clamp(1, WEIGHT_MAX),
         metadata: Arc::new(instance.metadata),
         status,
         tls_identity: Some(instance.tls_identity)
@@ -219,7 +219,7 @@ mod tests {
             status: 77,
             ..wire::Instance::default()
         });
-        assert!(!instance.status.takes_requests());
+        assert!(!instance.status.accepts_requests());
     }
 
     #[test]

@@ -13,11 +13,11 @@ use trimtab_proto::v1 as wire;
 use wire::watch_request::Kind as Request;
 use wire::watch_response::Kind as Response;
 
-pub use self::load_reports::last_report;
+pub use self::load_reports::final_report;
 use self::load_reports::{report_interval, requests_in_flight};
 use crate::caller_info::CallerInfo;
 use crate::watch::subscriptions::{
-    SUBSCRIPTIONS_MAX, Source, Subscriptions, UserId, ViewState, WatchedService,
+    SUBSCRIPTIONS_MAX, Source, SubscriberId, Subscriptions, ViewState, WatchedService,
 };
 
 mod load_reports;
@@ -46,7 +46,7 @@ pub struct AcceptedReplicas {
     /// Whether to accept replicas without a leader, because no known replica has a leader.
     pub stale: bool,
     /// Whether to accept replicas of another registry, because the known registry is gone.
-    pub other_registry: bool,
+    pub other_cluster: bool,
 }
 
 /// Why a stream must end.
@@ -58,14 +58,14 @@ pub enum DisconnectReason {
     GoingAway(Option<Duration>),
     /// The stream is old. Callers change their replica from time to time: a removed replica would
     /// not tell them that it is revoked.
-    Moving,
+    MaxAge,
     /// The replica has no leader. Another replica may have a leader.
     Stale,
     /// The replica had a leader during this stream, and has none now. Earlier searches for a leader
     /// are outdated.
     LostLeader,
     /// The replica does not belong to the known registry.
-    OtherRegistry,
+    ClusterMismatch,
     /// Another error.
     Broken(String),
 }
@@ -85,10 +85,10 @@ pub struct WatchProtocol {
     subscribed: BTreeMap<Arc<str>, SubscriptionState>,
     outbox: VecDeque<Request>,
     /// Whether subscriptions or acks are missing from the outbox because it was full.
-    is_behind: bool,
+    is_backlogged: bool,
     accepted: AcceptedReplicas,
     /// When to try other replicas, because this replica has no leader.
-    leave_stale_at: Option<Duration>,
+    stale_deadline: Option<Duration>,
     /// Whether the replica had a leader at some time during this stream.
     had_leader: bool,
     is_established: bool,
@@ -99,7 +99,7 @@ pub struct WatchProtocol {
     /// Whether the replica had all confirmed changes when the stream began.
     is_current: bool,
     /// When to move to another replica.
-    leave_at: Option<Duration>,
+    max_age_deadline: Option<Duration>,
     /// When to send the delayed acks.
     acks_at: Option<Duration>,
     /// The time of the last response or timeout.
@@ -115,13 +115,13 @@ pub struct WatchProtocol {
 #[derive(Debug, Default)]
 struct SubscriptionState {
     /// The first balancer of the watch. It tells this watch from a later watch of the same service.
-    first_user: UserId,
+    first_subscriber: SubscriberId,
     /// The revision of the last ack.
     acked: u64,
     /// The earliest time for the next ack. The registry can ask for a delay with each delta.
     ack_at: Duration,
     /// Whether the whole view was requested because a delta did not apply.
-    awaits_view: bool,
+    awaiting_view: bool,
     /// Whether the replica has sent the state of the service.
     has_state: bool,
 }
@@ -137,15 +137,15 @@ impl WatchProtocol {
         let mut protocol = Self {
             subscribed: BTreeMap::new(),
             outbox: VecDeque::from([hello]),
-            is_behind: false,
+            is_backlogged: false,
             accepted,
-            leave_stale_at: None,
+            stale_deadline: None,
             had_leader: false,
             is_established: false,
             cluster: 0,
             restored_from: 0,
             is_current: false,
-            leave_at: None,
+            max_age_deadline: None,
             acks_at: None,
             now: Duration::ZERO,
             keep_views_until: None,
@@ -168,7 +168,7 @@ impl WatchProtocol {
     /// The next message to send.
     pub fn next_request(&mut self, subscriptions: &Subscriptions) -> Option<wire::WatchRequest> {
         let request = self.outbox.pop_front()?;
-        if self.is_behind && self.outbox.is_empty() {
+        if self.is_backlogged && self.outbox.is_empty() {
             self.reconcile(subscriptions);
         }
         Some(wire::WatchRequest {
@@ -180,8 +180,8 @@ impl WatchProtocol {
     pub fn next_timeout(&self) -> Option<Duration> {
         let welcome = (!self.is_established).then_some(OPEN_TIMEOUT);
         let others = [
-            self.leave_stale_at,
-            self.leave_at,
+            self.stale_deadline,
+            self.max_age_deadline,
             self.keep_views_until,
             self.acks_at,
         ];
@@ -204,14 +204,14 @@ impl WatchProtocol {
         }
         if self.keep_views_until.is_some_and(|due| due <= now) {
             self.keep_views_until = None;
-            self.replace_other_views(subscriptions)?;
+            self.replace_foreign_views(subscriptions)?;
         }
 
-        if self.leave_stale_at.is_some_and(|due| due <= now) {
+        if self.stale_deadline.is_some_and(|due| due <= now) {
             return Err(DisconnectReason::Stale);
         }
-        if self.leave_at.is_some_and(|due| due <= now) {
-            return Err(DisconnectReason::Moving);
+        if self.max_age_deadline.is_some_and(|due| due <= now) {
+            return Err(DisconnectReason::MaxAge);
         }
         if !self.is_established && OPEN_TIMEOUT <= now {
             let reason = format!("no welcome within {OPEN_TIMEOUT:.1?}");
@@ -240,7 +240,8 @@ impl WatchProtocol {
 
         match response.kind {
             Some(Response::Welcome(welcome)) => {
-                self.leave_at = Some(now + STREAM_AGE_MAX.mul_f64(rng.random_range(0.5..=1.0)));
+                self.max_age_deadline =
+                    Some(now + STREAM_AGE_MAX.mul_f64(rng.random_range(0.5..=1.0)));
                 let interval = report_interval(&welcome);
                 Ok(Some(Event::Established(interval)))
             }
@@ -281,7 +282,7 @@ impl WatchProtocol {
         rng: &mut impl Rng,
     ) -> Result<(), DisconnectReason> {
         if !possibly_stale {
-            self.leave_stale_at = None;
+            self.stale_deadline = None;
             self.had_leader = true;
             return Ok(());
         }
@@ -293,9 +294,9 @@ impl WatchProtocol {
             return Err(DisconnectReason::Stale);
         }
 
-        if self.leave_stale_at.is_none() {
-            let time_limit = STALE_TIMEOUT.mul_f64(rng.random_range(1.0..=2.0));
-            self.leave_stale_at = Some(self.now + time_limit);
+        if self.stale_deadline.is_none() {
+            let timeout = STALE_TIMEOUT.mul_f64(rng.random_range(1.0..=2.0));
+            self.stale_deadline = Some(self.now + timeout);
         }
         Ok(())
     }
@@ -305,8 +306,8 @@ impl WatchProtocol {
         self.acks_at = None;
         // A full outbox takes no more requests. `next_request` calls this function again when the
         // outbox is empty, so no subscription or ack is lost.
-        self.is_behind = self.outbox.len() >= OUTBOX_MAX;
-        if self.is_behind {
+        self.is_backlogged = self.outbox.len() >= OUTBOX_MAX;
+        if self.is_backlogged {
             return;
         }
 
@@ -315,7 +316,8 @@ impl WatchProtocol {
         let outbox = &mut self.outbox;
         self.subscribed.retain(|service, state| {
             let watched = subscriptions.get(service);
-            let is_watched = watched.is_some_and(|watched| watched.first_user == state.first_user);
+            let is_watched =
+                watched.is_some_and(|watched| watched.first_subscriber == state.first_subscriber);
             if !is_watched {
                 let service = service.to_string();
                 outbox.push_back(Request::Unsubscribe(wire::Unsubscribe { service }));
@@ -332,7 +334,7 @@ impl WatchProtocol {
             self.subscribed
                 .entry(Arc::clone(&watched.name))
                 .or_insert_with(|| SubscriptionState {
-                    first_user: watched.first_user,
+                    first_subscriber: watched.first_subscriber,
                     ..SubscriptionState::default()
                 });
             self.acknowledge(watched);
@@ -384,8 +386,8 @@ impl WatchProtocol {
         // too, because a replica that was removed could have restored it. An id of 0 means that the
         // cluster is not known, so it matches any cluster.
         let is_known = cluster == 0 || known == 0 || known == cluster;
-        if !is_known && !self.accepted.other_registry {
-            return Err(DisconnectReason::OtherRegistry);
+        if !is_known && !self.accepted.other_cluster {
+            return Err(DisconnectReason::ClusterMismatch);
         }
         if !is_known {
             tracing::warn!(
@@ -405,9 +407,10 @@ impl WatchProtocol {
             .warmup_remaining
             .as_ref()
             .and_then(trimtab_proto::duration::parse);
-        self.keep_views_until = warmup_remaining.map(|left| self.now + left.min(KEEP_VIEWS_MAX));
+        self.keep_views_until =
+            warmup_remaining.map(|remaining| self.now + remaining.min(KEEP_VIEWS_MAX));
         if self.keep_views_until.is_none() {
-            self.replace_other_views(subscriptions)?;
+            self.replace_foreign_views(subscriptions)?;
         }
 
         self.reconcile(subscriptions);
@@ -456,7 +459,7 @@ mod tests {
     #[test]
     fn service_that_is_watched_again_at_once_is_subscribed_again() {
         let mut subscriptions = Subscriptions::default();
-        let user = subscriptions.subscribe("catalog").unwrap();
+        let subscriber = subscriptions.subscribe("catalog").unwrap();
         let caller = CallerInfo {
             id: "test".into(),
             secret: 0,
@@ -469,13 +472,13 @@ mod tests {
         };
         let accepted = AcceptedReplicas {
             stale: false,
-            other_registry: false,
+            other_cluster: false,
         };
         let mut protocol = WatchProtocol::new(&caller, &subscriptions, accepted);
         while protocol.next_request(&subscriptions).is_some() {}
 
         // The new watch knows no view, so the replica must send it.
-        subscriptions.unsubscribe("catalog", user);
+        subscriptions.unsubscribe("catalog", subscriber);
         subscriptions.subscribe("catalog").unwrap();
         protocol.on_subscriptions_changed(&subscriptions).unwrap();
         let requests = std::iter::from_fn(|| protocol.next_request(&subscriptions));

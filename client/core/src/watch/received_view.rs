@@ -54,7 +54,7 @@ impl ReceivedView {
     /// [`Error::Malformed`]: the delta was made for another view, or is damaged.
     pub fn apply(&self, delta: &wire::ViewDelta) -> Result<Self, Error> {
         let malformed =
-            |what: String| Error::Malformed(format!("delta of {}: {what}", delta.service));
+            |reason: String| Error::Malformed(format!("delta of {}: {reason}", delta.service));
 
         let revision = self.revision();
         if delta.from_revision != revision || delta.revision <= revision {
@@ -66,8 +66,8 @@ impl ReceivedView {
         }
 
         let mut head = wire::View::clone(&self.head);
-        change_head(&mut head, delta);
-        let (instances, digest_change) = change_instances(&self.view, delta)?;
+        apply_head_delta(&mut head, delta);
+        let (instances, digest_change) = apply_instance_delta(&self.view, delta)?;
 
         let digest = self
             .digest
@@ -90,17 +90,17 @@ impl ReceivedView {
 
     /// Encodes the whole view, for the cache on disk.
     pub fn encode(&self) -> wire::ViewUpdate {
-        let mut whole = wire::View::clone(&self.head);
+        let mut full_view = wire::View::clone(&self.head);
         for group in &self.view.groups {
             let instances = group
                 .instances
                 .iter()
                 .map(|instance| instance_to_wire(instance, &group.name));
-            whole.instances.extend(instances);
+            full_view.instances.extend(instances);
         }
 
-        whole.instances.sort_by(|a, b| a.id.cmp(&b.id));
-        trimtab_proto::view::encode(whole)
+        full_view.instances.sort_by(|a, b| a.id.cmp(&b.id));
+        trimtab_proto::view::encode(full_view)
     }
 
     /// The view.
@@ -119,7 +119,7 @@ impl ReceivedView {
     }
 }
 
-fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
+fn apply_head_delta(head: &mut wire::View, delta: &wire::ViewDelta) {
     head.revision = delta.revision;
 
     let route = head.route.get_or_insert_default();
@@ -163,7 +163,7 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
 
 /// Returns the instances after a delta, by id and with their groups. Also returns the change of the
 /// digest.
-fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, u64), Error> {
+fn apply_instance_delta(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, u64), Error> {
     let all = view.groups.iter().flat_map(|group| {
         let instances = group.instances.iter().cloned();
         instances.map(|instance| {
@@ -311,9 +311,9 @@ mod tests {
 
     #[test]
     fn damaged_view_is_refused() {
-        let mut damaged = update(&sample());
-        damaged.checksum ^= 1;
-        assert!(ReceivedView::decode(&damaged).is_err());
+        let mut corrupted = update(&sample());
+        corrupted.checksum ^= 1;
+        assert!(ReceivedView::decode(&corrupted).is_err());
         let mut other = update(&sample());
         other.revision = 10;
         assert!(ReceivedView::decode(&other).is_err());
@@ -398,10 +398,10 @@ mod tests {
                     _ => bytes.insert(at, rng.random()),
                 }
             }
-            let Ok(damaged) = wire::ViewDelta::decode(&bytes[..]) else {
+            let Ok(corrupted) = wire::ViewDelta::decode(&bytes[..]) else {
                 continue;
             };
-            if let Ok(next) = view.apply(&damaged) {
+            if let Ok(next) = view.apply(&corrupted) {
                 assert_eq!(next.view(), expected.view());
             }
         }

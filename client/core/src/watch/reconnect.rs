@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use rand::{Rng, RngExt};
 
 use crate::backoff::Backoff;
-use crate::watch::other_registry::{CALLERS_SEARCH, OtherRegistry};
+use crate::watch::cluster_mismatch::{CALLER_SEARCH_TIMEOUT, MismatchTracker};
 use crate::watch::protocol::{AcceptedReplicas, DisconnectReason};
 use crate::watch::search::search_min;
 
 /// The first delay spreads the reconnects of the clients of a lost replica. The maximum delay
 /// limits how late they notice that the registry is back.
-const DELAY_FIRST: Duration = Duration::from_millis(100);
-const DELAY_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The maximum period over which a stopping replica may spread its clients. They receive no updates
 /// in that period.
@@ -28,7 +28,7 @@ pub struct Reconnect {
     stale: usize,
     /// When the first of these replicas was left.
     stale_since: Option<Instant>,
-    other: OtherRegistry,
+    other: MismatchTracker,
 }
 
 impl Reconnect {
@@ -36,10 +36,10 @@ impl Reconnect {
     pub fn new(replicas: usize) -> Self {
         Self {
             replicas,
-            backoff: Backoff::new(DELAY_FIRST, DELAY_MAX),
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             stale: 0,
             stale_since: None,
-            other: OtherRegistry::new(replicas, CALLERS_SEARCH),
+            other: MismatchTracker::new(replicas, CALLER_SEARCH_TIMEOUT),
         }
     }
 
@@ -48,7 +48,7 @@ impl Reconnect {
         let searched = now.saturating_duration_since(self.stale_since.unwrap_or(now));
         AcceptedReplicas {
             stale: self.stale + 1 >= self.replicas && searched >= search_min(self.replicas),
-            other_registry: self.other.may_use(now),
+            other_cluster: self.other.can_switch(now),
         }
     }
 
@@ -67,7 +67,7 @@ impl Reconnect {
             DisconnectReason::LostLeader => 1,
             // A replica that cannot be used has no newer view to offer either. So it counts like a
             // replica without a leader, but only if a search for a leader has begun.
-            DisconnectReason::Broken(_) | DisconnectReason::OtherRegistry if !was_established => {
+            DisconnectReason::Broken(_) | DisconnectReason::ClusterMismatch if !was_established => {
                 self.stale + usize::from(self.stale > 0)
             }
             _ => 0,
@@ -79,15 +79,15 @@ impl Reconnect {
         };
 
         match reason {
-            DisconnectReason::OtherRegistry => self.other.found_other(position, now),
-            _ if was_established => self.other.found_known(),
-            _ => self.other.no_answer(position),
+            DisconnectReason::ClusterMismatch => self.other.record_mismatch(position, now),
+            _ if was_established => self.other.record_match(),
+            _ => self.other.record_unreachable(position),
         }
 
         if matches!(reason, DisconnectReason::Idle) {
             return None;
         }
-        if was_established || matches!(reason, DisconnectReason::OtherRegistry) {
+        if was_established || matches!(reason, DisconnectReason::ClusterMismatch) {
             self.backoff.reset();
         }
 
@@ -171,6 +171,6 @@ mod tests {
         let late: Vec<Duration> = (0..20)
             .filter_map(|_| reconnect.on_disconnect(at(), &broken, false, &mut rng))
             .collect();
-        assert!(late[19] >= DELAY_MAX / 2 && late[19] <= DELAY_MAX);
+        assert!(late[19] >= BACKOFF_MAX / 2 && late[19] <= BACKOFF_MAX);
     }
 }

@@ -7,7 +7,7 @@ const REPLICAS_MIN: usize = 3;
 
 /// Enough time for about ten connections. It is a time and not a number, so that slow replicas get
 /// fewer connections.
-const SEARCH: Duration = Duration::from_secs(1);
+const SEARCH_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// The minimum time of a search among this number of endpoints.
 ///
@@ -15,7 +15,7 @@ const SEARCH: Duration = Duration::from_secs(1);
 /// connection to each endpoint does not reach all replicas.
 pub(crate) fn search_min(endpoints: usize) -> Duration {
     if endpoints < REPLICAS_MIN {
-        SEARCH
+        SEARCH_TIME_MIN
     } else {
         Duration::ZERO
     }

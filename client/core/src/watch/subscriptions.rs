@@ -63,7 +63,7 @@ pub struct Subscriptions {
     ended: BTreeMap<Arc<str>, Arc<Loads>>,
     /// The cluster whose views this process uses; 0: not known yet.
     cluster: u64,
-    last_user: u64,
+    last_subscriber: u64,
 }
 
 /// A watched service.
@@ -71,11 +71,11 @@ pub struct Subscriptions {
 pub struct WatchedService {
     pub(super) name: Arc<str>,
     /// The first balancer. It distinguishes this watch from a later watch of the same service.
-    pub(super) first_user: UserId,
+    pub(super) first_subscriber: SubscriberId,
     pub(super) state: ViewState,
     loads: Arc<Loads>,
     /// The balancers of the service, each with the newest view from the registry that it uses.
-    users: BTreeMap<UserId, AppliedView>,
+    subscribers: BTreeMap<SubscriberId, AppliedView>,
 }
 
 /// Identifies the view that a balancer uses. Both fields are 0 before its first view.
@@ -87,7 +87,7 @@ struct AppliedView {
 
 /// Identifies a balancer of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UserId(u64);
+pub struct SubscriberId(u64);
 
 // === impl ViewState ===
 
@@ -166,7 +166,7 @@ impl Subscriptions {
     /// # Errors
     /// [`Error::Invalid`]: the name is not valid, or this process watches the maximum number of
     /// services.
-    pub fn subscribe(&mut self, service: &str) -> Result<UserId, Error> {
+    pub fn subscribe(&mut self, service: &str) -> Result<SubscriberId, Error> {
         check_name(service)?;
         let is_watched = self.services.contains_key(service);
         if !is_watched && self.services.len() >= SUBSCRIPTIONS_MAX {
@@ -176,8 +176,8 @@ impl Subscriptions {
             )));
         }
 
-        self.last_user += 1;
-        let user = UserId(self.last_user);
+        self.last_subscriber += 1;
+        let subscriber = SubscriberId(self.last_subscriber);
         let name: Arc<str> = service.into();
         let watched = self.services.entry(Arc::clone(&name)).or_insert_with(|| {
             // An earlier watch may have calls that are not reported yet. Its counts continue.
@@ -185,20 +185,22 @@ impl Subscriptions {
                 .ended
                 .remove(service)
                 .unwrap_or_else(|| Arc::new(Loads::new(&name)));
-            WatchedService::new(name, user, loads)
+            WatchedService::new(name, subscriber, loads)
         });
-        watched.users.insert(user, AppliedView::default());
-        Ok(user)
+        watched
+            .subscribers
+            .insert(subscriber, AppliedView::default());
+        Ok(subscriber)
     }
 
     /// Removes a balancer. The watch of the service ends with its last balancer. Returns whether
     /// the watch ended.
-    pub fn unsubscribe(&mut self, service: &str, user: UserId) -> bool {
+    pub fn unsubscribe(&mut self, service: &str, subscriber: SubscriberId) -> bool {
         let Some(watched) = self.services.get_mut(service) else {
             return false;
         };
-        watched.users.remove(&user);
-        let is_last = watched.users.is_empty();
+        watched.subscribers.remove(&subscriber);
+        let is_last = watched.subscribers.is_empty();
         if is_last && let Some(watched) = self.services.remove(service) {
             self.ended.insert(watched.name, watched.loads);
         }
@@ -216,10 +218,16 @@ impl Subscriptions {
     }
 
     /// Call it when a balancer uses this view for all further calls.
-    pub fn view_applied(&mut self, service: &str, user: UserId, revision: u64, source: Source) {
+    pub fn view_applied(
+        &mut self,
+        service: &str,
+        subscriber: SubscriberId,
+        revision: u64,
+        source: Source,
+    ) {
         if let Source::Registry { cluster } = source
             && let Some(watched) = self.services.get_mut(service)
-            && let Some(applied) = watched.users.get_mut(&user)
+            && let Some(applied) = watched.subscribers.get_mut(&subscriber)
         {
             *applied = AppliedView { cluster, revision };
         }
@@ -273,13 +281,13 @@ impl Subscriptions {
 // === impl WatchedService ===
 
 impl WatchedService {
-    fn new(name: Arc<str>, first_user: UserId, loads: Arc<Loads>) -> Self {
+    fn new(name: Arc<str>, first_subscriber: SubscriberId, loads: Arc<Loads>) -> Self {
         Self {
             loads,
             name,
-            first_user,
+            first_subscriber,
             state: ViewState::Unknown,
-            users: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
         }
     }
 
@@ -295,7 +303,7 @@ impl WatchedService {
 
     /// The oldest revision that a balancer uses; 0 if a balancer uses a view of another cluster.
     pub(super) fn applied_revision(&self, cluster: u64) -> u64 {
-        let applied = self.users.values().map(|view| {
+        let applied = self.subscribers.values().map(|view| {
             if view.cluster == cluster {
                 view.revision
             } else {

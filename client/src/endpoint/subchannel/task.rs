@@ -19,7 +19,7 @@ use trimtab_client_core::balance::endpoint_stats::ConnectionState;
 
 use super::{NextAttempt, Subchannel};
 use crate::endpoint::context::Protocol;
-use crate::endpoint::error::{ConnectError, Loss};
+use crate::endpoint::error::{CloseReason, ConnectError};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
@@ -29,16 +29,16 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// After this many connections without a response, the server may be refusing every request, so
 /// carrying one no longer counts.
-const FRUITLESS_MAX: u32 = 3;
+const CONNECTS_WITHOUT_RESPONSE_MAX: u32 = 3;
 
 /// How long an endpoint whose connection attempts time out is still worth waiting for. Unlike a
 /// refusal, a timeout may only mean that it's paused or overloaded. gRPC waits just as long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const SLOW_CONNECT_GRACE: Duration = Duration::from_secs(20);
 
 /// If a server with requests in flight sends nothing for this long, a new connection probes whether
 /// it's hung. The interval then doubles up to the maximum.
-const QUIET_SECONDS: u32 = 5;
-const QUIET_SECONDS_MAX: u32 = 60;
+const PROBE_AFTER_SECONDS: u32 = 5;
+const PROBE_INTERVAL_SECONDS_MAX: u32 = 60;
 
 impl Subchannel {
     /// Runs until the subchannel is closed and its last request has completed.
@@ -53,7 +53,7 @@ impl Subchannel {
             self.finish_requests().await;
         };
 
-        let upkeep = async {
+        let maintenance = async {
             match self.context.protocol {
                 Protocol::Http2 { .. } => self.detect_hangs().await,
                 Protocol::Http1 { .. } => self.http1.close_idle().await,
@@ -63,7 +63,7 @@ impl Subchannel {
 
         tokio::select! {
             () = connections => {}
-            () = upkeep => {}
+            () = maintenance => {}
         }
     }
 
@@ -80,21 +80,24 @@ impl Subchannel {
             self.set_state(ConnectionState::Connected);
 
             let connected_at = Instant::now();
-            let loss = self.until_lost().await;
+            let close_reason = self.wait_for_disconnect().await;
             let was_stable = connected_at.elapsed() >= STABLE_AFTER;
             let was_used = self.http2.take_was_used();
-            let fruitless = self.fruitless_connections.fetch_add(1, Ordering::Relaxed);
-            let has_worked = was_stable || (was_used && fruitless < FRUITLESS_MAX);
+            let without_response = self
+                .connects_without_response
+                .fetch_add(1, Ordering::Relaxed);
+            let was_healthy =
+                was_stable || (was_used && without_response < CONNECTS_WITHOUT_RESPONSE_MAX);
 
-            let state = match loss {
-                Loss::Closed if has_worked => ConnectionState::Connecting,
-                Loss::Unreachable => ConnectionState::Reconnecting,
-                _ if has_worked || was_used => ConnectionState::Reconnecting,
+            let state = match close_reason {
+                CloseReason::Closed if was_healthy => ConnectionState::Connecting,
+                CloseReason::Unreachable => ConnectionState::Reconnecting,
+                _ if was_healthy || was_used => ConnectionState::Reconnecting,
                 _ => ConnectionState::Disconnected,
             };
-            self.record_failure(state, loss.into());
+            self.record_failure(state, close_reason.into());
 
-            if has_worked {
+            if was_healthy {
                 backoff.reset();
             }
             // A server that breaks every connection mustn't cause a busy loop.
@@ -107,8 +110,9 @@ impl Subchannel {
     /// Retries until an attempt succeeds.
     async fn connect(&self, backoff: &mut Backoff) {
         let started = Instant::now();
-        while let Err(error) = self.connector.limit(self.attempt()).await {
-            let is_slow = matches!(error, ConnectError::Timeout(_)) && started.elapsed() < PATIENCE;
+        while let Err(error) = self.connector.with_limits(self.attempt()).await {
+            let is_slow =
+                matches!(error, ConnectError::Timeout(_)) && started.elapsed() < SLOW_CONNECT_GRACE;
             let state = if is_slow {
                 ConnectionState::Reconnecting
             } else {
@@ -126,7 +130,7 @@ impl Subchannel {
             Protocol::Tcp => drop(self.connector.tcp().await?),
             Protocol::Http1 { .. } => drop(self.connector.accepted_stream().await?),
             Protocol::Http2 { keepalive } => {
-                let connection = self.connector.http2(keepalive, &self.heard).await?;
+                let connection = self.connector.http2(keepalive, &self.received_data).await?;
                 self.http2.add(connection);
             }
         }
@@ -134,24 +138,24 @@ impl Subchannel {
     }
 
     /// Waits until the endpoint is lost, adding HTTP/2 connections whenever all streams are in use.
-    async fn until_lost(&self) -> Loss {
+    async fn wait_for_disconnect(&self) -> CloseReason {
         if !matches!(self.context.protocol, Protocol::Http2 { .. }) {
             while self.stats.is_connected() {
                 self.wake.notified().await;
             }
-            return Loss::Unreachable;
+            return CloseReason::Unreachable;
         }
 
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
-            if let Some(loss) = self.http2.connection_needed().await {
-                return loss;
+            if let Some(close_reason) = self.http2.connection_needed().await {
+                return close_reason;
             }
 
-            if let Err(error) = self.connector.limit(self.attempt()).await {
+            if let Err(error) = self.connector.with_limits(self.attempt()).await {
                 tracing::debug!(address = %self.address, %error, "no additional connection");
                 let delay = backoff.next(&mut rand::rng());
-                let _ = timeout(delay, self.http2.until_disconnected()).await;
+                let _ = timeout(delay, self.http2.wait_until_disconnected()).await;
             }
         }
     }
@@ -183,13 +187,13 @@ impl Subchannel {
         };
         let identity = self.connector.tls_identity.as_deref();
 
-        let loss = tokio::select! {
+        let close_reason = tokio::select! {
             biased;
             () = completed => return,
-            _ = async { self.context.closed.add().await } => Loss::Evicted,
-            () = self.context.tls.revoked(identity) => Loss::Revoked,
+            _ = async { self.context.closed.add().await } => CloseReason::Evicted,
+            () = self.context.tls.revoked(identity) => CloseReason::Revoked,
         };
-        self.http2.abort(loss);
+        self.http2.abort(close_reason);
     }
 
     /// Aborts the connections if the server process hangs, which TCP can't detect because the
@@ -198,37 +202,37 @@ impl Subchannel {
     /// It counts ticks rather than elapsed time, so a pause of this process isn't held against the
     /// server.
     async fn detect_hangs(&self) {
-        let mut quiet_seconds = 0;
-        let mut next_probe = QUIET_SECONDS;
+        let mut idle_seconds = 0;
+        let mut next_probe = PROBE_AFTER_SECONDS;
 
         loop {
             sleep(Duration::from_secs(1)).await;
             let has_requests = self.http2.tick();
-            let was_heard = self.heard.swap(false, Ordering::Relaxed);
+            let has_received = self.received_data.swap(false, Ordering::Relaxed);
             // An idle server sends nothing, so the count only starts with a request.
-            if was_heard || (quiet_seconds == 0 && !has_requests) {
-                quiet_seconds = 0;
-                next_probe = QUIET_SECONDS;
+            if has_received || (idle_seconds == 0 && !has_requests) {
+                idle_seconds = 0;
+                next_probe = PROBE_AFTER_SECONDS;
                 continue;
             }
 
-            quiet_seconds += 1;
-            if quiet_seconds <= next_probe {
+            idle_seconds += 1;
+            if idle_seconds <= next_probe {
                 continue;
             }
 
             // The server may respond on an older connection while the probe is running.
-            let hangs =
-                self.connector.is_unresponsive().await && !self.heard.load(Ordering::Relaxed);
-            if hangs {
-                self.http2.abort(Loss::Hung);
+            let is_hung = self.connector.is_unresponsive().await
+                && !self.received_data.load(Ordering::Relaxed);
+            if is_hung {
+                self.http2.abort(CloseReason::Hung);
             }
 
-            if hangs || !has_requests {
-                quiet_seconds = 0;
-                next_probe = QUIET_SECONDS;
+            if is_hung || !has_requests {
+                idle_seconds = 0;
+                next_probe = PROBE_AFTER_SECONDS;
             } else {
-                next_probe = quiet_seconds + quiet_seconds.min(QUIET_SECONDS_MAX);
+                next_probe = idle_seconds + idle_seconds.min(PROBE_INTERVAL_SECONDS_MAX);
             }
         }
     }

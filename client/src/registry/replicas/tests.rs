@@ -39,12 +39,12 @@ async fn requests_that_fail_at_the_same_replica_fail_over_once() {
 async fn refusal_of_a_replica_is_final() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let error = replicas
-        .call::<(), _, _>("Shift", Retry::Idempotent, DEFAULT_DEADLINE, |_| async {
+        .call::<(), _, _>("Shift", Retry::Idempotent, DEFAULT_TIMEOUT, |_| async {
             Err(Status::failed_precondition("2 ready, 10 needed"))
         })
         .await
         .unwrap_err();
-    assert!(matches!(&error, Error::Refused(text) if text.message == "2 ready, 10 needed"));
+    assert!(matches!(&error, Error::Rejected(text) if text.message == "2 ready, 10 needed"));
     assert_eq!(replicas.current(), 0);
 }
 
@@ -52,7 +52,7 @@ async fn refusal_of_a_replica_is_final() {
 async fn replicas_are_tried_until_the_deadline_and_named() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let error = replicas
-        .call::<(), _, _>("Resolve", Retry::ReadOnly, DEFAULT_DEADLINE, |_| async {
+        .call::<(), _, _>("Resolve", Retry::ReadOnly, DEFAULT_TIMEOUT, |_| async {
             Err(Status::unavailable("no quorum"))
         })
         .await
@@ -60,7 +60,7 @@ async fn replicas_are_tried_until_the_deadline_and_named() {
     let Error::Unavailable { after, errors, .. } = error else {
         panic!("{error}");
     };
-    assert!(after >= DEFAULT_DEADLINE);
+    assert!(after >= DEFAULT_TIMEOUT);
     assert_eq!(errors.0.len(), 2);
     assert_eq!(errors.0[1].error, "no quorum");
 }
@@ -70,7 +70,7 @@ async fn lost_response_of_a_request_that_must_not_be_repeated_is_an_unknown_outc
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let mut attempts = 0;
     let error = replicas
-        .call::<(), _, _>("Shift", Retry::OnlyIfNotSent, DEFAULT_DEADLINE, |_| {
+        .call::<(), _, _>("Shift", Retry::OnlyIfNotSent, DEFAULT_TIMEOUT, |_| {
             attempts += 1;
             std::future::pending()
         })
@@ -85,7 +85,7 @@ async fn change_that_may_have_been_processed_is_an_unknown_outcome() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let mut attempts = 0;
     let error = replicas
-        .call::<(), _, _>("Shift", Retry::Idempotent, DEFAULT_DEADLINE, |_| {
+        .call::<(), _, _>("Shift", Retry::Idempotent, DEFAULT_TIMEOUT, |_| {
             attempts += 1;
             let status = match attempts {
                 1 => Status::unknown("leadership was lost"),
@@ -109,28 +109,28 @@ async fn overloaded_replica_is_tried_again_after_the_time_it_sets() {
             .insert(PUSHBACK, "400".parse().unwrap());
         status
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut attempts = 0;
-    let answered = replicas
-        .call("Register", Retry::OnlyIfNotSent, DEFAULT_DEADLINE, |_| {
+    let responded = replicas
+        .call("Register", Retry::OnlyIfNotSent, DEFAULT_TIMEOUT, |_| {
             attempts += 1;
-            let answer = if attempts > 2 {
+            let result = if attempts > 2 {
                 Ok(Response::new(7))
             } else {
                 Err(busy())
             };
-            async { answer }
+            async { result }
         })
         .await;
-    assert_eq!(answered.unwrap(), 7);
+    assert_eq!(responded.unwrap(), 7);
     assert!(
-        begun.elapsed() >= Duration::from_millis(400),
+        started.elapsed() >= Duration::from_millis(400),
         "{:?}",
-        begun.elapsed()
+        started.elapsed()
     );
 
     let error = replicas
-        .call::<(), _, _>("Register", Retry::Idempotent, DEFAULT_DEADLINE, |_| async {
+        .call::<(), _, _>("Register", Retry::Idempotent, DEFAULT_TIMEOUT, |_| async {
             Err(busy())
         })
         .await
@@ -138,7 +138,7 @@ async fn overloaded_replica_is_tried_again_after_the_time_it_sets() {
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     // Without a pushback, the error is permanent.
     let error = replicas
-        .call::<(), _, _>("Register", Retry::Idempotent, DEFAULT_DEADLINE, |_| async {
+        .call::<(), _, _>("Register", Retry::Idempotent, DEFAULT_TIMEOUT, |_| async {
             Err(Status::resource_exhausted("20,000 instances"))
         })
         .await
@@ -186,8 +186,8 @@ async fn silent_replica_does_not_prolong_the_first_attempt_at_the_next_one() {
     for expected in [1, 1, 4, 5] {
         assert_eq!(seconds_until_failover().await, expected);
     }
-    let answered = replicas.attempt(usual, Duration::MAX, async { Ok(()) });
-    answered.await.unwrap();
+    let responded = replicas.attempt(usual, Duration::MAX, async { Ok(()) });
+    responded.await.unwrap();
     for expected in [1, 1] {
         assert_eq!(seconds_until_failover().await, expected);
     }

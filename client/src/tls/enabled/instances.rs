@@ -8,11 +8,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::either::Either;
 use tower::BoxError;
-use trimtab_tls::connect::{ClientStream, ConnectError, first_data, handshake};
+use trimtab_tls::connect::{ClientStream, ConnectError, handshake, wait_for_data};
 use trimtab_tls::{CaFile, Credentials, Expected};
 
 use crate::error::Error;
-use crate::tls::shared::Proof;
+use crate::tls::shared::PeerVerification;
 
 /// How long to wait for the first data of an instance. Most HTTP/2 servers send data at once, or
 /// say why they refuse the connection. Envoy and HTTP/1.1 servers wait for the client.
@@ -25,7 +25,7 @@ pub(crate) struct InstanceTls {
     credentials: Option<Credentials>,
     /// The CAs and the server name of `BalancerBuilder::tls_ca`. If they are set, all instances
     /// serve TLS, and prove that name instead of an identity.
-    own_ca: Option<(CaFile, String)>,
+    custom_ca: Option<(CaFile, String)>,
     /// If set, all instances serve TLS and prove this identity.
     identity: Option<Arc<str>>,
 }
@@ -53,26 +53,26 @@ impl InstanceTls {
     /// and needs one.
     pub(crate) fn new(
         credentials: Option<Credentials>,
-        proof: Option<&Proof>,
+        verification: Option<&PeerVerification>,
     ) -> Result<Self, Error> {
         let mut tls = Self {
             credentials,
-            own_ca: None,
+            custom_ca: None,
             identity: None,
         };
 
-        match proof {
+        match verification {
             None => {}
-            Some(Proof::OwnCa { file, server_name }) => {
+            Some(PeerVerification::CustomCa { file, server_name }) => {
                 let ca = CaFile::load(file).map_err(Error::invalid)?;
-                tls.own_ca = Some((ca, server_name.clone()));
+                tls.custom_ca = Some((ca, server_name.clone()));
             }
-            Some(Proof::Identity(identity)) if tls.credentials.is_none() => {
+            Some(PeerVerification::Identity(identity)) if tls.credentials.is_none() => {
                 return Err(Error::Invalid(format!(
                     "instances must prove {identity}, but this client has no certificate: set TRIMTAB_TLS"
                 ).into()));
             }
-            Some(Proof::Identity(identity)) => tls.identity = Some(Arc::clone(identity)),
+            Some(PeerVerification::Identity(identity)) => tls.identity = Some(Arc::clone(identity)),
         }
         Ok(tls)
     }
@@ -96,7 +96,7 @@ impl InstanceTls {
     /// serves TLS. Without a certificate, this process tries it without TLS: while a cluster moves
     /// to TLS, instances accept both.
     pub(crate) fn applies_to(&self, identity: Option<&Arc<str>>) -> bool {
-        self.own_ca.is_some()
+        self.custom_ca.is_some()
             || self.identity.is_some()
             || (identity.is_some() && self.credentials.is_some())
     }
@@ -111,7 +111,7 @@ impl InstanceTls {
         protocol: &str,
     ) -> Result<ClientStream, HandshakeError> {
         let identity = self.identity.as_ref().or(identity);
-        let (host, config) = match (&self.own_ca, identity, &self.credentials) {
+        let (host, config) = match (&self.custom_ca, identity, &self.credentials) {
             (Some((file, name)), ..) => (&**name, file.client_config()),
             (None, Some(identity), Some(credentials)) => {
                 let expected = Expected::Identity((&**identity).into());
@@ -137,7 +137,7 @@ impl InstanceTls {
         let Either::Left(stream) = stream else {
             return Ok(());
         };
-        match timeout(FIRST_DATA_TIMEOUT, first_data(stream)).await {
+        match timeout(FIRST_DATA_TIMEOUT, wait_for_data(stream)).await {
             Ok(Err(ConnectError::Io(_))) => Err(HandshakeError::Closed),
             Ok(Err(error)) => Err(self.failed(error)),
             // Silence is no refusal, because some servers wait for the client to speak first.
@@ -146,7 +146,7 @@ impl InstanceTls {
     }
 
     fn failed(&self, error: ConnectError) -> HandshakeError {
-        match &self.own_ca {
+        match &self.custom_ca {
             Some((file, _)) => HandshakeError::FailedWithCa {
                 error,
                 ca: file.path().to_owned(),

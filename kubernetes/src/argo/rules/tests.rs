@@ -171,16 +171,16 @@ fn third_image_is_compared_with_the_last_release_that_has_shipped() {
 
     let make_stable = || Some(Action::MakeStable("new-hash".to_owned()));
     at(100).moved_to("old", "third").expect(make_stable(), &[]);
-    let mut shipped = at(100)
+    let mut completed = at(100)
         .with(RolloutState::Completed)
         .moved_to("old", "third");
-    shipped.expect(make_stable(), &[]);
-    shipped.argo.stable.ready = 0;
-    shipped.expect(make_stable(), &[]);
-    let mut shipped = shipped.moved_to("new", "third");
-    shipped.expect(None, &[]);
-    shipped.argo.pause = Some("a later pause".to_owned());
-    shipped.expect(Some(Action::Start(Box::default())), &[]);
+    completed.expect(make_stable(), &[]);
+    completed.argo.stable.ready = 0;
+    completed.expect(make_stable(), &[]);
+    let mut completed = completed.moved_to("new", "third");
+    completed.expect(None, &[]);
+    completed.argo.pause = Some("a later pause".to_owned());
+    completed.expect(Some(Action::Start(Box::default())), &[]);
 }
 
 #[test]

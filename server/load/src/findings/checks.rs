@@ -3,34 +3,36 @@
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
 
-use super::requests::{Requests, ServiceRates, client_faults};
+use super::requests::{RequestWindow, ServiceRates, client_faults};
 use super::{Finding, Subject};
 use crate::load::Load;
-use crate::outliers::Diagnosis;
-use crate::rate::{CHANCE, FAILED_MIN, Fault, Rate, may_be_chance, much_faster, slow_estimate};
+use crate::outliers::OutlierAnalysis;
+use crate::rate::{
+    ALPHA, FAILURES_MIN, Fault, Rate, is_within_noise, median_if_much_faster, slow_estimate,
+};
 
 /// A service that fails at least this part of its calls has a finding, also without another release
 /// to compare with.
-pub(super) const FAILED_PART_ALARM: f64 = 0.05;
+pub(super) const ERROR_RATE_THRESHOLD: f64 = 0.05;
 
-/// The level at which an outlier gets a finding. It is stricter than [`CHANCE`], because each
+/// The level at which an outlier gets a finding. It is stricter than [`ALPHA`], because each
 /// instance of each release is another chance for a false alarm. An outlier between the two levels
 /// already does not count against its release.
-const CHANCE_OF_OUTLIER: f64 = 2e-7;
+const OUTLIER_ALPHA: f64 = 2e-7;
 
 /// Failures above this part of the calls are never normal for a service.
-pub(super) const FAILED_PART_NORMAL_MAX: f64 = 0.5;
+pub(super) const NORMAL_ERROR_RATE_MAX: f64 = 0.5;
 
 /// A service that fails this part of its calls must not reach a finding by chance.
-const FAILED_PART_HEALTHY: f64 = 0.01;
+const HEALTHY_ERROR_RATE: f64 = 0.01;
 
-impl Requests<'_> {
+impl RequestWindow<'_> {
     /// All findings of this window. The whole service is checked even if a release already has a
     /// finding. Otherwise more harm could give a less severe alarm.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.comparisons();
         findings.extend(self.by_identity(Fault::Failure, |requests| {
-            requests.failure_of_service().into_iter().collect()
+            requests.service_error_finding().into_iter().collect()
         }));
         findings
     }
@@ -39,23 +41,23 @@ impl Requests<'_> {
     pub(super) fn comparisons(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
-            let diagnosis = self.diagnosis(fault);
+            let outlier_analysis = self.outlier_analysis(fault);
             findings.extend(self.by_identity(fault, |requests| {
                 requests
-                    .judged()
-                    .filter_map(|release| requests.more_faults(release, &diagnosis))
+                    .evaluated()
+                    .filter_map(|release| requests.fault_rate_finding(release, &outlier_analysis))
                     .collect()
             }));
-            findings.extend(self.outliers(&diagnosis));
+            findings.extend(self.outliers(&outlier_analysis));
         }
 
         if self.is_settled {
             for (group, load) in self
-                .judged()
+                .evaluated()
                 .filter(|(group, _)| self.serves_all_paths(group))
             {
-                findings.extend(self.fewer_successes(group, load));
-                findings.extend(self.slowness(group, load));
+                findings.extend(self.success_rate_finding(group, load));
+                findings.extend(self.latency_finding(group, load));
             }
         }
         findings
@@ -65,22 +67,22 @@ impl Requests<'_> {
     fn by_identity(
         &self,
         fault: Fault,
-        check: impl Fn(Requests<'_>) -> Vec<Finding>,
+        check: impl Fn(RequestWindow<'_>) -> Vec<Finding>,
     ) -> Vec<Finding> {
         self.service.findings(
             fault,
-            |loads| check(Requests { loads, ..*self }),
+            |loads| check(RequestWindow { loads, ..*self }),
             |finding| &mut finding.details,
         )
     }
 
     /// A release that clearly has more faults than another one, also without its outliers.
-    fn more_faults(
+    fn fault_rate_finding(
         &self,
         (group, load): (&GroupName, &Load),
-        diagnosis: &Diagnosis<'_>,
+        outlier_analysis: &OutlierAnalysis<'_>,
     ) -> Option<Finding> {
-        let fault = diagnosis.fault;
+        let fault = outlier_analysis.fault;
         let is_compared =
             |group: &GroupName| fault == Fault::Failure || self.serves_all_paths(group);
         // A group without a ready instance has an alarm of its own.
@@ -89,8 +91,8 @@ impl Requests<'_> {
         }
 
         let others = self.others(group).filter(|(other, _)| is_compared(other));
-        let (better, lower) = diagnosis.clearly_better((group, load), others)?;
-        let rate = diagnosis.rate(group, load);
+        let (better, lower) = outlier_analysis.significantly_better((group, load), others)?;
+        let rate = outlier_analysis.rate(group, load);
         let mut message = format!(
             "{group} {} {} of its {} calls, {better} {}",
             fault.verb(),
@@ -105,15 +107,15 @@ impl Requests<'_> {
         // Any visitor can ask for a missing page, so faults that one sticky user may have caused
         // give no finding. Failures are the exception, and always give one.
         let table = self.service.tables.get(&Some(group.clone()));
-        let is_of_one_user =
-            table.is_some_and(|table| table.is_of_one_set(|status| fault.includes(status)));
-        let may_be_of_one_user = self.is_long && load.sticky_requests > 0;
-        if fault != Fault::Failure && (is_of_one_user || may_be_of_one_user) {
+        let is_from_one_user = table
+            .is_some_and(|table| table.is_dominated_by_one_set(|status| fault.includes(status)));
+        let may_be_from_one_user = self.is_long && load.sticky_requests > 0;
+        if fault != Fault::Failure && (is_from_one_user || may_be_from_one_user) {
             return None;
         }
 
         let mut details = Vec::new();
-        if is_of_one_user {
+        if is_from_one_user {
             details.push("One sticky user can be the cause".to_owned());
         }
 
@@ -131,28 +133,31 @@ impl Requests<'_> {
     }
 
     /// The outliers that are proven, and still ready.
-    fn outliers(&self, diagnosis: &Diagnosis<'_>) -> Vec<Finding> {
-        let ready = diagnosis.outliers.iter().filter(|outlier| {
+    fn outliers(&self, outlier_analysis: &OutlierAnalysis<'_>) -> Vec<Finding> {
+        let ready = outlier_analysis.outliers.iter().filter(|outlier| {
             let instance = self.view.instances.get(&outlier.id);
             let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
-            is_ready && outlier.chance < CHANCE_OF_OUTLIER
+            is_ready && outlier.p_value < OUTLIER_ALPHA
         });
         // A long window still has the calls of a release that was rolled back. So its outliers
         // count only if their release is still judged.
         let current =
-            ready.filter(|outlier| !self.is_long || self.scope.judged.contains(outlier.group));
+            ready.filter(|outlier| !self.is_long || self.scope.evaluated.contains(outlier.group));
 
         let findings = current.map(|outlier| {
             let message = format!(
                 "instance {} has {} of the {} {} of {}",
                 outlier.id,
                 outlier.faults,
-                outlier.faults_of_group,
-                diagnosis.fault.noun(),
+                outlier.group_faults,
+                outlier_analysis.fault.noun(),
                 outlier.group
             );
-            let subject =
-                Subject::Instance(outlier.group.clone(), outlier.id.clone(), diagnosis.fault);
+            let subject = Subject::Instance(
+                outlier.group.clone(),
+                outlier.id.clone(),
+                outlier_analysis.fault,
+            );
             Finding::new(subject, message)
         });
         findings.collect()
@@ -161,17 +166,18 @@ impl Requests<'_> {
     /// A release whose successes have halved since the switch to it. A scanner that asks for
     /// missing pages lowers their part too, so their number in each second must have halved as
     /// well.
-    fn fewer_successes(&self, group: &GroupName, load: &Load) -> Option<Finding> {
+    fn success_rate_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
         let now = client_faults(load);
         let baseline = client_faults(&before.load);
-        let [successful, usually_successful] = [now, baseline].map(|rate| 1.0 - rate.part());
-        let usual_successes = usually_successful * before.rate * self.length.as_secs_f64();
+        let [success_rate, baseline_success_rate] =
+            [now, baseline].map(|rate| 1.0 - rate.fraction());
+        let expected_successes = baseline_success_rate * before.rate * self.length.as_secs_f64();
 
-        let has_collapsed = now.faults >= FAILED_MIN
-            && successful < usually_successful / 2.0
-            && (load.successes() as f64) < usual_successes / 2.0
-            && now.chance_above(baseline) < CHANCE;
+        let has_collapsed = now.faults >= FAILURES_MIN
+            && success_rate < baseline_success_rate / 2.0
+            && (load.successes() as f64) < expected_successes / 2.0
+            && now.p_value_above(baseline) < ALPHA;
         has_collapsed.then(|| {
             let message = format!(
                 "{group} has no success in {} of its {} calls, {} before the switch {}",
@@ -188,7 +194,7 @@ impl Requests<'_> {
     }
 
     /// A release that is clearly slower than another one, or than the time before the switch to it.
-    fn slowness(&self, group: &GroupName, load: &Load) -> Option<Finding> {
+    fn latency_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let finding = |message| Finding::new(Subject::Latency(group.clone()), message);
 
         for (other, baseline) in self
@@ -219,7 +225,7 @@ impl Requests<'_> {
         other: &str,
         baseline: &Load,
     ) -> Option<String> {
-        if let Some(median) = much_faster(load, baseline) {
+        if let Some(median) = median_if_much_faster(load, baseline) {
             let slow_median = load.latencies.quantile(0.5)?;
             return Some(format!(
                 "{group} is slow: half of its calls take more than {slow_median:.0?} ({other}: {median:.0?})"
@@ -241,29 +247,29 @@ impl Requests<'_> {
     }
 
     /// A service that fails many of its requests.
-    pub(super) fn failure_of_service(&self) -> Option<Finding> {
+    pub(super) fn service_error_finding(&self) -> Option<Finding> {
         let ServiceRates {
             all,
-            certain,
+            unambiguous,
             no_instance,
         } = self.service_rates();
-        let is_much = |rate: Rate| {
-            rate.faults >= FAILED_MIN
-                && rate.part() >= FAILED_PART_ALARM
-                && !may_be_chance(rate.faults, rate.requests, FAILED_PART_HEALTHY)
+        let is_high = |rate: Rate| {
+            rate.faults >= FAILURES_MIN
+                && rate.fraction() >= ERROR_RATE_THRESHOLD
+                && !is_within_noise(rate.faults, rate.requests, HEALTHY_ERROR_RATE)
         };
-        let is_unusual =
-            all.part() > FAILED_PART_NORMAL_MAX || all.is_clearly_above(self.service.earlier);
-        if !(is_much(certain) || is_much(all) && is_unusual) {
+        let is_unusual = all.fraction() > NORMAL_ERROR_RATE_MAX
+            || all.is_significantly_above(self.service.earlier);
+        if !(is_high(unambiguous) || is_high(all) && is_unusual) {
             return None;
         }
 
-        let how_many = if all.faults == all.requests {
+        let amount = if all.faults == all.requests {
             format!("all {} calls", all.requests)
         } else {
             format!("{} of the {} calls", all.percent(), all.requests)
         };
-        let mut message = format!("{how_many} to {} fail", self.view.service);
+        let mut message = format!("{amount} to {} fail", self.view.service);
         if no_instance > 0 {
             message += &format!("; {no_instance} found no instance that callers reach");
         }
@@ -277,8 +283,8 @@ impl Requests<'_> {
     /// The release that has all weight, if it has had all calls.
     pub(super) fn only_release(&self) -> Option<GroupName> {
         let only = self.view.route.weights.only()?;
-        let called_groups: Vec<_> = self.called_by_route().map(|(group, _)| group).collect();
-        (called_groups == [only] && self.service_rates().no_instance == 0).then(|| only.clone())
+        let target_groups: Vec<_> = self.routed_groups().map(|(group, _)| group).collect();
+        (target_groups == [only] && self.service_rates().no_instance == 0).then(|| only.clone())
     }
 }
 

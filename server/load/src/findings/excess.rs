@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use trimtab_registry::name::GroupName;
 
-use super::checks::{FAILED_PART_ALARM, FAILED_PART_NORMAL_MAX};
-use super::requests::{Requests, ServiceRates, client_faults};
+use super::checks::{ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX};
+use super::requests::{RequestWindow, ServiceRates, client_faults};
 use super::{Finding, Subject};
-use crate::outliers::Diagnosis;
-use crate::rate::{FAULTS_ALARM, Fault, LATENCY_ALARM, Rate, SLOW_PART, chance_bound};
+use crate::outliers::OutlierAnalysis;
+use crate::rate::{
+    FAULT_ALARM_THRESHOLD, Fault, LATENCY_ALARM_THRESHOLD, Rate, SLOW_FRACTION, chernoff_bound,
+};
 
 /// Calls are clearly below a threshold if the probability is less than this that calls exactly at
 /// the threshold would look as good.
-const CHANCE_OF_RECOVERY: f64 = 1e-3;
+const RECOVERY_ALPHA: f64 = 1e-3;
 
 /// The calls that count against a subject, such as its failed or its slow ones.
 #[derive(Clone, Copy, Debug)]
@@ -26,41 +28,41 @@ pub(super) struct Excess {
 impl Excess {
     /// Whether the calls are below the threshold. False without calls or without a threshold.
     pub(super) fn is_below(self) -> bool {
-        self.rate.requests > 0 && Some(self.rate.part()) < self.threshold
+        self.rate.requests > 0 && Some(self.rate.fraction()) < self.threshold
     }
 
-    pub(super) fn is_clearly_below(self) -> bool {
+    pub(super) fn is_significantly_below(self) -> bool {
         self.is_below()
             && self.threshold.is_some_and(|threshold| {
                 threshold >= 1.0
-                    || chance_bound(self.rate.faults, self.rate.requests, threshold)
-                        < CHANCE_OF_RECOVERY
+                    || chernoff_bound(self.rate.faults, self.rate.requests, threshold)
+                        < RECOVERY_ALPHA
             })
     }
 }
 
-impl Requests<'_> {
+impl RequestWindow<'_> {
     pub(super) fn excess(&self, subject: &Subject) -> Excess {
         match subject {
             Subject::Service => self.failed_requests(),
             Subject::Faults(group, fault) => {
-                let diagnosis = self.diagnosis(*fault);
+                let outlier_analysis = self.outlier_analysis(*fault);
                 Excess {
-                    rate: diagnosis.rate(group, &self.load_of(group)),
+                    rate: outlier_analysis.rate(group, &self.load_for(group)),
                     threshold: self
-                        .fewest_faults(group, &diagnosis)
-                        .map(|(_, part)| FAULTS_ALARM.above(part)),
+                        .lowest_fault_rate(group, &outlier_analysis)
+                        .map(|(_, fraction)| FAULT_ALARM_THRESHOLD.above(fraction)),
                 }
             }
             Subject::Successes(group) => Excess {
-                rate: client_faults(&self.load_of(group)),
+                rate: client_faults(&self.load_for(group)),
                 threshold: self
                     .before_switch_to(group)
-                    .map(|before| client_faults(&before.load).part().midpoint(1.0)),
+                    .map(|before| client_faults(&before.load).fraction().midpoint(1.0)),
             },
             Subject::Latency(group) => self.slow_requests(group),
             Subject::Instance(group, id, fault) => {
-                let all = fault.rate(&self.load_of(group));
+                let all = fault.rate(&self.load_for(group));
                 let instance = self
                     .service
                     .instances
@@ -71,7 +73,7 @@ impl Requests<'_> {
                 let Some(instance) = instance else {
                     return Excess {
                         rate: all,
-                        threshold: Some(FAULTS_ALARM.above(0.0)),
+                        threshold: Some(FAULT_ALARM_THRESHOLD.above(0.0)),
                     };
                 };
 
@@ -82,18 +84,20 @@ impl Requests<'_> {
                 };
                 Excess {
                     rate,
-                    threshold: Some(FAULTS_ALARM.above(others.part())),
+                    threshold: Some(FAULT_ALARM_THRESHOLD.above(others.fraction())),
                 }
             }
         }
     }
 
     fn failed_requests(&self) -> Excess {
-        let ServiceRates { all, certain, .. } = self.service_rates();
-        if certain == all || certain.part() >= FAILED_PART_ALARM {
+        let ServiceRates {
+            all, unambiguous, ..
+        } = self.service_rates();
+        if unambiguous == all || unambiguous.fraction() >= ERROR_RATE_THRESHOLD {
             return Excess {
-                rate: certain,
-                threshold: Some(FAILED_PART_ALARM),
+                rate: unambiguous,
+                threshold: Some(ERROR_RATE_THRESHOLD),
             };
         }
 
@@ -101,19 +105,19 @@ impl Requests<'_> {
         // beyond the rate that the service had earlier.
         let earlier = self.service.earlier;
         let unusual = match earlier.requests {
-            0 => FAILED_PART_NORMAL_MAX,
-            _ => FAULTS_ALARM.above(earlier.part()),
+            0 => NORMAL_ERROR_RATE_MAX,
+            _ => FAULT_ALARM_THRESHOLD.above(earlier.fraction()),
         };
         Excess {
             rate: all,
-            threshold: Some(unusual.clamp(FAILED_PART_ALARM, FAILED_PART_NORMAL_MAX)),
+            threshold: Some(unusual.clamp(ERROR_RATE_THRESHOLD, NORMAL_ERROR_RATE_MAX)),
         }
     }
 
     fn slow_requests(&self, group: &GroupName) -> Excess {
-        let latencies = self.load_of(group).latencies;
+        let latencies = self.load_for(group).latencies;
         let limit = self.lowest_median(group).map(|(_, median)| {
-            Duration::from_secs_f64(LATENCY_ALARM.above(1e3 * median.as_secs_f64()) / 1e3)
+            Duration::from_secs_f64(LATENCY_ALARM_THRESHOLD.above(1e3 * median.as_secs_f64()) / 1e3)
         });
         match limit {
             Some(limit) => Excess {
@@ -121,7 +125,7 @@ impl Requests<'_> {
                     requests: latencies.requests(),
                     faults: latencies.requests_from(limit),
                 },
-                threshold: Some(SLOW_PART),
+                threshold: Some(SLOW_FRACTION),
             },
             None => Excess {
                 rate: Rate::default(),
@@ -131,14 +135,14 @@ impl Requests<'_> {
     }
 
     /// The other release with the smallest part of faults, and that part.
-    fn fewest_faults(
+    fn lowest_fault_rate(
         &self,
         group: &GroupName,
-        diagnosis: &Diagnosis<'_>,
+        outlier_analysis: &OutlierAnalysis<'_>,
     ) -> Option<(&GroupName, f64)> {
         self.others(group)
             .filter(|(_, load)| load.requests > 0)
-            .map(|(other, load)| (other, diagnosis.rate(other, load).part()))
+            .map(|(other, load)| (other, outlier_analysis.rate(other, load).fraction()))
             .min_by(|(_, a), (_, b)| a.total_cmp(b))
     }
 
@@ -155,31 +159,36 @@ impl Requests<'_> {
 
     /// The finding that a subject has not clearly recovered. `when` names the window of `excess`.
     pub(super) fn unrecovered(&self, subject: Subject, excess: Excess, when: &str) -> Finding {
-        let part = excess.rate.percent();
+        let fraction = excess.rate.percent();
         let requests = excess.rate.requests;
         let found = match &subject {
             Subject::Service => {
                 format!(
-                    "{part} of the {requests} calls to {} fail",
+                    "{fraction} of the {requests} calls to {} fail",
                     self.view.service
                 )
             }
             Subject::Faults(group, fault) | Subject::Instance(group, _, fault) => {
-                format!("{group} {} {part} of its {requests} calls", fault.verb())
+                format!(
+                    "{group} {} {fraction} of its {requests} calls",
+                    fault.verb()
+                )
             }
             Subject::Successes(group) => format!(
-                "{group} {} {part} of its {requests} calls",
-                Fault::NoSuccess.verb()
+                "{group} {} {fraction} of its {requests} calls",
+                Fault::Unsuccessful.verb()
             ),
-            Subject::Latency(group) => format!("{group} is slow in {part} of its {requests} calls"),
+            Subject::Latency(group) => {
+                format!("{group} is slow in {fraction} of its {requests} calls")
+            }
         };
         let threshold = 100.0 * excess.threshold.unwrap_or_default();
 
         let (better, suspect) = match &subject {
             Subject::Service | Subject::Instance(..) => (None, None),
             Subject::Faults(group, fault) => {
-                let diagnosis = self.diagnosis(*fault);
-                let better = self.fewest_faults(group, &diagnosis);
+                let outlier_analysis = self.outlier_analysis(*fault);
+                let better = self.lowest_fault_rate(group, &outlier_analysis);
                 (better.map(|(other, _)| other), Some(group.clone()))
             }
             Subject::Successes(group) => (None, Some(group.clone())),

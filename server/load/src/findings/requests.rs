@@ -8,17 +8,17 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
-use crate::last_minutes::BeforeSwitch;
-use crate::load::{Called, Load};
-use crate::outliers::Diagnosis;
-use crate::outliers::alone::AloneAges;
+use crate::load::{Load, TargetGroup};
+use crate::outliers::OutlierAnalysis;
+use crate::outliers::solo::SoloAges;
 use crate::rate::{Fault, Rate};
+use crate::recent_history::BeforeSwitch;
 use crate::service_load::ServiceLoad;
 
 /// The releases that can have a finding, and those that they are compared with.
 #[derive(Debug)]
 pub(super) struct Scope {
-    pub(super) judged: Vec<GroupName>,
+    pub(super) evaluated: Vec<GroupName>,
     /// The releases to compare with. `None` means all releases that had calls.
     pub(super) compared_with: Option<Vec<GroupName>>,
     /// The outliers of all windows. Their faults do not count against their releases.
@@ -26,17 +26,17 @@ pub(super) struct Scope {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Requests<'a> {
+pub(super) struct RequestWindow<'a> {
     pub(super) view: &'a ServiceView,
     pub(super) scope: &'a Scope,
     pub(super) service: &'a ServiceLoad,
     /// The calls of all callers of the `service`, or those of one identity.
-    pub(super) loads: &'a BTreeMap<Called, Load>,
+    pub(super) loads: &'a BTreeMap<TargetGroup, Load>,
     pub(super) length: Duration,
     pub(super) is_long: bool,
     pub(super) is_settled: bool,
     pub(super) before_switch: Option<&'a BeforeSwitch>,
-    pub(super) alone: &'a AloneAges,
+    pub(super) solo: &'a SoloAges,
 }
 
 /// The requests to the whole service.
@@ -44,7 +44,7 @@ pub(super) struct ServiceRates {
     pub(super) all: Rate,
     /// All requests, but without counting failures that may be usual, such as NOT_FOUND from a gRPC
     /// client.
-    pub(super) certain: Rate,
+    pub(super) unambiguous: Rate,
     /// The requests that found no instance.
     pub(super) no_instance: u64,
 }
@@ -55,28 +55,28 @@ impl Scope {
     pub(super) fn in_use(view: &ServiceView, recent: &ServiceLoad) -> Self {
         let in_use = view.groups.iter().filter(|(group, state)| {
             let by_name = recent.by_name.get(&Some(group.clone()));
-            let is_named = by_name.is_some_and(|load| load.requests > 0);
-            is_in_route(view, group) || is_named && *state != GroupState::RolledBack
+            let has_direct_requests = by_name.is_some_and(|load| load.requests > 0);
+            is_in_route(view, group) || has_direct_requests && *state != GroupState::RolledBack
         });
         Self {
-            judged: in_use.map(|(group, _)| group.clone()).collect(),
+            evaluated: in_use.map(|(group, _)| group.clone()).collect(),
             compared_with: None,
             outliers: BTreeSet::new(),
         }
     }
 }
 
-impl<'a> Requests<'a> {
+impl<'a> RequestWindow<'a> {
     fn groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> + Clone + use<'a> {
         self.loads
             .iter()
-            .filter_map(|(called, load)| Some((called.as_ref()?, load)))
+            .filter_map(|(target, load)| Some((target.as_ref()?, load)))
     }
 
-    pub(super) fn judged(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> + use<'a> {
+    pub(super) fn evaluated(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> + use<'a> {
         let scope = self.scope;
         self.groups()
-            .filter(|(group, _)| scope.judged.contains(group))
+            .filter(|(group, _)| scope.evaluated.contains(group))
     }
 
     /// The releases that `group` is compared with.
@@ -84,25 +84,25 @@ impl<'a> Requests<'a> {
         &self,
         group: &GroupName,
     ) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
-        let named = self.scope.compared_with.as_ref();
+        let allowed = self.scope.compared_with.as_ref();
         self.groups().filter(move |(other, _)| {
-            *other != group && named.is_none_or(|named| named.contains(other))
+            *other != group && allowed.is_none_or(|allowed| allowed.contains(other))
         })
     }
 
     /// The outliers of this window.
-    pub(super) fn diagnosis(&self, fault: Fault) -> Diagnosis<'a> {
-        let was_alone = |id: &InstanceId| self.alone.get(id).is_some_and(|age| *age < self.length);
-        Diagnosis::new(
+    pub(super) fn outlier_analysis(&self, fault: Fault) -> OutlierAnalysis<'a> {
+        let was_solo = |id: &InstanceId| self.solo.get(id).is_some_and(|age| *age < self.length);
+        OutlierAnalysis::new(
             self.view,
             self.service,
             fault,
-            was_alone,
+            was_solo,
             &self.scope.outliers,
         )
     }
 
-    pub(super) fn load_of(&self, group: &GroupName) -> Load {
+    pub(super) fn load_for(&self, group: &GroupName) -> Load {
         self.loads
             .get(&Some(group.clone()))
             .copied()
@@ -131,7 +131,7 @@ impl<'a> Requests<'a> {
     }
 
     /// The groups of the route that had calls.
-    pub(super) fn called_by_route(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
+    pub(super) fn routed_groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
         self.groups()
             .filter(|(group, load)| is_in_route(self.view, group) && load.requests > 0)
     }
@@ -142,10 +142,10 @@ impl<'a> Requests<'a> {
             requests: no_instance,
             faults: no_instance,
         };
-        let mut certain = all;
+        let mut unambiguous = all;
 
         // Calls to a group without weight are from before a rollback, unless there are no others.
-        let mut groups: Vec<_> = self.called_by_route().collect();
+        let mut groups: Vec<_> = self.routed_groups().collect();
         if groups.is_empty() {
             groups.extend(self.groups());
         }
@@ -155,19 +155,19 @@ impl<'a> Requests<'a> {
             let rate = Rate::from_requests(load);
             let faults = rate.faults.saturating_sub(load.ambiguous_errors);
             all = all.merge(rate);
-            certain = certain.merge(Rate { faults, ..rate });
+            unambiguous = unambiguous.merge(Rate { faults, ..rate });
         }
 
         ServiceRates {
             all,
-            certain,
+            unambiguous,
             no_instance,
         }
     }
 }
 
 fn is_in_route(view: &ServiceView, group: &GroupName) -> bool {
-    view.route.weights.get(group) > 0 || view.route.rules.names(group)
+    view.route.weights.get(group) > 0 || view.route.rules.targets(group)
 }
 
 /// The calls with an answer that is no failure, and the client errors and redirects among them.

@@ -6,7 +6,7 @@ use self::Peer::{Grpc, Http, Redis, Sql};
 
 /// The series of the calls that an instance serves.
 #[derive(Debug)]
-pub struct Served {
+pub struct RequestSeries {
     /// The counter of the calls.
     pub count: &'static str,
     /// The sum of the calls' latencies. It is in seconds, unless the name of the series has another
@@ -60,7 +60,7 @@ pub enum Peer {
 /// The known series of served calls. For each protocol, only the first row that has calls is used,
 /// because an instance can count one call in several of these series.
 #[rustfmt::skip]
-pub(super) static SERVED: [Served; 13] = [
+pub(super) static REQUEST_SERIES: [RequestSeries; 13] = [
     // Spring Boot
     served("http_server_requests_seconds_count", "http_server_requests_seconds_sum"),
     // OpenTelemetry for HTTP; the same for Node.js
@@ -132,8 +132,8 @@ pub(super) const STATUS: &[&str] = &[
     "rpc_response_status_code",
 ];
 
-const fn served(count: &'static str, sum: &'static str) -> Served {
-    Served { count, sum }
+const fn served(count: &'static str, sum: &'static str) -> RequestSeries {
+    RequestSeries { count, sum }
 }
 
 const fn series(name: &'static str, metric: Metric, factor: f64) -> MetricSeries {
@@ -144,7 +144,7 @@ const fn series(name: &'static str, metric: Metric, factor: f64) -> MetricSeries
     }
 }
 
-impl Served {
+impl RequestSeries {
     pub(super) fn is_grpc(&self) -> bool {
         self.count.contains("rpc_")
     }
@@ -166,11 +166,11 @@ impl Served {
 
 impl Metric {
     /// The metrics that a leak raises.
-    pub const LEVELS: [Metric; 3] = [Files, Threads, Memory];
+    pub const GAUGES: [Metric; 3] = [Files, Threads, Memory];
 
     /// Whether the metric is a counter, whose value only grows.
     pub fn is_counter(self) -> bool {
-        self != StartTime && !Metric::LEVELS.contains(&self)
+        self != StartTime && !Metric::GAUGES.contains(&self)
     }
 
     /// The names of the series that give this metric.

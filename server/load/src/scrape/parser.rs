@@ -9,10 +9,10 @@ use trimtab_proto::requests::{Outcome, Status, method};
 
 use super::error::ScrapeError;
 use super::names::{
-    GRPC_METHOD, HTTP_METHOD, METRICS, Metric, Peer, ROUTE, SERVED, STATUS, Served,
+    GRPC_METHOD, HTTP_METHOD, METRICS, Metric, Peer, REQUEST_SERIES, ROUTE, RequestSeries, STATUS,
 };
 use super::series::{Labels, Selector, split_name};
-use super::{Part, Scrape, probes};
+use super::{Scrape, SumKey, probes};
 use crate::table::{Row, Sums};
 
 const BYTES_MAX: usize = 16 << 20;
@@ -43,12 +43,12 @@ pub struct Parser {
     bytes: usize,
     /// The start of a line that has not ended.
     line: Vec<u8>,
-    /// The calls by the index of their row in `SERVED`.
+    /// The calls by the index of their row in `REQUEST_SERIES`.
     served: BTreeMap<usize, Scrape>,
     /// The sum of each metric, by the name of its series. Different series of one metric can count
     /// the same calls, so they are kept apart.
     metrics: BTreeMap<(Metric, &'static str), f64>,
-    bad_values: BTreeMap<Part, u32>,
+    invalid_values: BTreeMap<SumKey, u32>,
 }
 
 impl Parser {
@@ -72,9 +72,9 @@ impl Parser {
         }
 
         let mut line = mem::take(&mut self.line);
-        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-            line.extend_from_slice(&part[..part.len().min(LINE_BYTES_MAX - line.len())]);
-            if part.ends_with(b"\n") {
+        for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(&chunk[..chunk.len().min(LINE_BYTES_MAX - line.len())]);
+            if chunk.ends_with(b"\n") {
                 self.read_line(&line);
                 line.clear();
             }
@@ -93,14 +93,14 @@ impl Parser {
 
         let rows = self.served.into_values().filter(|row| row.served.is_some());
         let (grpc, http): (Vec<_>, _) =
-            rows.partition(|row| row.served.is_some_and(Served::is_grpc));
+            rows.partition(|row| row.served.is_some_and(RequestSeries::is_grpc));
         // Each protocol uses its first row that has calls, or else its first row: `false` is less
         // than `true`, and `min_by_key` returns the first of equal items.
-        let chosen = [http, grpc].map(|rows| {
+        let selected = [http, grpc].map(|rows| {
             rows.into_iter()
                 .min_by_key(|row| row.requests.requests() == 0)
         });
-        let served = chosen.into_iter().flatten().reduce(Scrape::join);
+        let served = selected.into_iter().flatten().reduce(Scrape::join);
         if served.is_none() && self.metrics.is_empty() {
             return Err(ScrapeError::NoMetrics);
         }
@@ -112,7 +112,7 @@ impl Parser {
         }
         Ok(Scrape {
             metrics,
-            bad_values: self.bad_values,
+            invalid_values: self.invalid_values,
             ..served.unwrap_or_default()
         })
     }
@@ -133,7 +133,7 @@ impl Parser {
             (rest.len() - after.len() <= LABELS_BYTES_MAX).then_some((labels, value))
         };
 
-        for (index, row) in SERVED.iter().enumerate() {
+        for (index, row) in REQUEST_SERIES.iter().enumerate() {
             if [row.count, row.sum].contains(&name)
                 && let Some((labels, value)) = sample()
             {
@@ -161,11 +161,16 @@ impl Parser {
     }
 
     /// Adds a value to the sum of a metric. `None` stands for an invalid value, which is counted in
-    /// `bad_values`.
+    /// `invalid_values`.
     fn add(&mut self, metric: Metric, name: &'static str, value: Option<f64>) {
         match value {
             Some(value) => *self.metrics.entry((metric, name)).or_default() += value,
-            None => *self.bad_values.entry(Part::Metric(metric)).or_default() += 1,
+            None => {
+                *self
+                    .invalid_values
+                    .entry(SumKey::Metric(metric))
+                    .or_default() += 1
+            }
         }
     }
 
@@ -200,7 +205,7 @@ impl Parser {
         labels: &Labels<'_>,
         value: Option<f64>,
     ) {
-        let series = &SERVED[index];
+        let series = &REQUEST_SERIES[index];
         let scrape = self.served.entry(index).or_default();
         let known_status = status(labels);
         let has_label = |names: &[&str]| labels.first(names).is_some();
@@ -226,23 +231,23 @@ impl Parser {
         let Some(mut route) = route(labels, &self.probes) else {
             return;
         };
-        let room = if status.is_unknown_method() {
+        let limit = if status.is_unknown_method() {
             ROUTES_MAX / 2
         } else {
             ROUTES_MAX
         };
-        if scrape.requests.of(&route).is_empty() && scrape.requests.methods().len() >= room {
+        if scrape.requests.rows_for(&route).is_empty() && scrape.requests.methods().len() >= limit {
             route = method::OTHER.to_owned();
             scrape.has_overflow = true;
         }
 
         if value.is_none() {
             *self
-                .bad_values
-                .entry(Part::Route(route.clone()))
+                .invalid_values
+                .entry(SumKey::Route(route.clone()))
                 .or_default() += 1;
         }
-        // A bad value still takes the room of its route, so that `bad_values` is bounded too.
+        // A bad value still takes the room of its route, so that `invalid_values` is bounded too.
         let value = value.unwrap_or_default();
         let sums = if is_count {
             Sums {

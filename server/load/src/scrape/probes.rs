@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use trimtab_proto::requests::method::OTHER;
 
-use crate::rate::clearly_exceeds;
+use crate::rate::significantly_exceeds;
 use crate::table::{Sums, Table};
 
 const PATHS: [&str; 11] = [
@@ -24,17 +24,17 @@ const PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
 
 /// The probes that one instance may get in a second on the routes that can hide probes: `/` and
 /// "other".
-const UNNAMED_PER_SECOND: f64 = 2.0;
+const UNATTRIBUTED_PER_SECOND: f64 = 2.0;
 /// The probes that one instance may get in a second on all other routes.
-const NAMED_PER_SECOND: f64 = 0.2;
+const ATTRIBUTED_PER_SECOND: f64 = 0.2;
 
-/// Whether a route is that of a health check or a scrape. `named` has the paths that the instance
+/// Whether a route is that of a health check or a scrape. `probe_paths` has the paths that the instance
 /// names. `/` never counts, because users call that route too.
-pub(super) fn is_probe(route: &str, named: &[String]) -> bool {
+pub(super) fn is_probe(route: &str, probe_paths: &[String]) -> bool {
     let matches = |route: &str| {
         PATHS.contains(&route)
             || PREFIXES.iter().any(|prefix| route.starts_with(prefix))
-            || route != "/" && named.iter().any(|path| path == route)
+            || route != "/" && probe_paths.iter().any(|path| path == route)
     };
     matches(route) || !route.starts_with('/') && matches(&guess_path(route))
 }
@@ -50,23 +50,26 @@ fn guess_path(name: &str) -> String {
 
 /// Whether most of these calls may be probes that have no route of their own. `seconds` is the sum
 /// over the instances.
-pub fn may_be_most(requests: &Table, seconds: f64) -> bool {
-    let unnamed = unnamed(requests);
-    unnamed > requests.requests() as f64 / 2.0
-        && !clearly_exceeds(unnamed, UNNAMED_PER_SECOND * seconds)
+pub fn may_be_mostly_probes(requests: &Table, seconds: f64) -> bool {
+    let unattributed = unattributed(requests);
+    unattributed > requests.requests() as f64 / 2.0
+        && !significantly_exceeds(unattributed, UNATTRIBUTED_PER_SECOND * seconds)
 }
 
 /// The number of calls that probes do not explain. 0 unless that is beyond chance.
 pub fn unexplained(requests: &Table, seconds: f64) -> f64 {
-    let unnamed = unnamed(requests);
+    let unattributed = unattributed(requests);
     let both = [
-        (unnamed, UNNAMED_PER_SECOND),
-        (requests.requests() as f64 - unnamed, NAMED_PER_SECOND),
+        (unattributed, UNATTRIBUTED_PER_SECOND),
+        (
+            requests.requests() as f64 - unattributed,
+            ATTRIBUTED_PER_SECOND,
+        ),
     ];
-    let clear = both
+    let significant = both
         .into_iter()
-        .filter(|(requests, rate)| clearly_exceeds(*requests, rate * seconds));
-    clear
+        .filter(|(requests, rate)| significantly_exceeds(*requests, rate * seconds));
+    significant
         .map(|(requests, rate)| requests - rate * seconds)
         .sum()
 }
@@ -87,9 +90,9 @@ pub fn busiest(requests: &Table) -> String {
     busiest.join(", ")
 }
 
-fn unnamed(requests: &Table) -> f64 {
+fn unattributed(requests: &Table) -> f64 {
     let rows = [OTHER, "/", "GET /"]
         .into_iter()
-        .flat_map(|route| requests.of(route));
+        .flat_map(|route| requests.rows_for(route));
     rows.filter(|row| row.is_success()).sum::<Sums>().requests as f64
 }

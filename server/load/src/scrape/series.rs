@@ -54,9 +54,9 @@ impl<'a> Labels<'a> {
 
             let mut is_escaped = false;
             let end = value.bytes().position(|byte| {
-                let ends = byte == b'"' && !is_escaped;
+                let is_closing_quote = byte == b'"' && !is_escaped;
                 is_escaped = byte == b'\\' && !is_escaped;
-                ends
+                is_closing_quote
             })?;
             labels.0.push((name, &value[..end]));
             rest = &value[end + 1..];

@@ -1,6 +1,6 @@
 //! Tests of the search for the cause of an incident.
 
-use trimtab_load::causes::{FailedRequests, Trouble, Troubled};
+use trimtab_load::causes::{AlarmSummary, AlarmsByService, FailedRequests};
 
 /// A caller, the service that it calls, and the number of its failed calls.
 type Edge = (&'static str, &'static str, u64);
@@ -10,21 +10,21 @@ const CHAIN: [Edge; 2] = [("web", "cart", 70), ("cart", "db", 70)];
 /// The cause of 60 errors of `service`. Each of the `alarmed` services has 60 errors too.
 fn cause_of(service: &str, alarmed: &[(&str, bool)], edges: &[Edge]) -> Option<String> {
     let mut failed = FailedRequests::default();
-    for (caller, called, errors) in edges {
-        failed.add(caller.parse().unwrap(), called.parse().unwrap(), *errors);
+    for (caller, callee, errors) in edges {
+        failed.add(caller.parse().unwrap(), callee.parse().unwrap(), *errors);
     }
 
-    let mut troubled = Troubled::new();
+    let mut alarms = AlarmsByService::new();
     for (name, has_own_cause) in alarmed {
-        let trouble = Trouble {
+        let alarm = AlarmSummary {
             since_ms: 0,
             errors: 60,
             has_own_cause: *has_own_cause,
         };
-        troubled.insert(name.parse().unwrap(), trouble);
+        alarms.insert(name.parse().unwrap(), alarm);
     }
 
-    let cause = failed.cause_of(&service.parse().unwrap(), 60, &troubled)?;
+    let cause = failed.cause_of(&service.parse().unwrap(), 60, &alarms)?;
     Some(cause.service.to_string())
 }
 

@@ -15,8 +15,11 @@ use self::service::{HEALTHY, MINUTE, Release, Service};
 const SEEDS: u64 = 20;
 const HOUR: u64 = 60 * MINUTE;
 
-fn failing(fails: f64) -> Release {
-    Release { fails, ..HEALTHY }
+fn failing(error_rate: f64) -> Release {
+    Release {
+        error_rate,
+        ..HEALTHY
+    }
 }
 
 const SLOW: Release = Release {
@@ -37,16 +40,19 @@ fn with_share(requests_per_second: f64, percent: u32, v2: Release, seed: u64) ->
 fn small_canary_that_fails_half_of_its_calls_is_found_and_refused() {
     for seed in 0..SEEDS {
         let mut service = with_share(15.0, 5, failing(0.5), seed);
-        service.assert_raises(Kind::ReleaseHighErrorRate, 3 * MINUTE);
+        service.assert_fires(Kind::ReleaseHighErrorRate, 3 * MINUTE);
         service.run(3 * MINUTE);
 
         assert_eq!(
-            service.pages_of(Kind::ReleaseHighErrorRate),
+            service.fired_count(Kind::ReleaseHighErrorRate),
             1,
             "{:?}",
-            service.pages
+            service.fired_alarms
         );
-        assert_eq!(service.objections_to_v2(), [Kind::ReleaseHighErrorRate]);
+        assert_eq!(
+            service.guard_findings_for_v2(),
+            [Kind::ReleaseHighErrorRate]
+        );
     }
 }
 
@@ -54,12 +60,12 @@ fn small_canary_that_fails_half_of_its_calls_is_found_and_refused() {
 fn release_that_is_slow_after_the_switch_is_found_for_an_hour() {
     for seed in 0..SEEDS {
         let mut service = with_share(5.0, 100, SLOW, seed);
-        service.assert_raises(Kind::ReleaseHighLatency, 3 * MINUTE);
+        service.assert_fires(Kind::ReleaseHighLatency, 3 * MINUTE);
 
         service.run(55 * MINUTE);
-        assert_eq!(service.raised(), [Kind::ReleaseHighLatency]);
+        assert_eq!(service.firing(), [Kind::ReleaseHighLatency]);
         service.run(6 * MINUTE);
-        assert_eq!((service.raised(), service.pages.len()), (vec![], 1));
+        assert_eq!((service.firing(), service.fired_alarms.len()), (vec![], 1));
     }
 }
 
@@ -75,10 +81,10 @@ fn plan_that_accepts_a_slower_release_does_not_hide_a_later_slowdown() {
 
     service.shift(100);
     service.run(5 * MINUTE);
-    assert_eq!(service.raised(), []);
+    assert_eq!(service.firing(), []);
 
     service.v2.latency_ms = 10_000.0;
-    service.assert_raises(Kind::ReleaseHighLatency, MINUTE);
+    service.assert_fires(Kind::ReleaseHighLatency, MINUTE);
 }
 
 #[test]
@@ -86,21 +92,21 @@ fn quiet_service_that_fails_all_calls_is_found() {
     for seed in 0..SEEDS {
         let mut service = with_share(0.5, 0, HEALTHY, seed);
         service.v1 = failing(1.0);
-        service.assert_raises(Kind::ServiceHighErrorRate, 3 * MINUTE);
+        service.assert_fires(Kind::ServiceHighErrorRate, 3 * MINUTE);
     }
 }
 
 #[test]
 fn busy_service_has_its_alarm_within_seconds_and_loses_it_after_a_repair() {
     let mut service = with_share(500.0, 10, failing(0.2), 0);
-    service.assert_raises(Kind::ReleaseHighErrorRate, 5);
+    service.assert_fires(Kind::ReleaseHighErrorRate, 5);
 
     service.run(5 * MINUTE);
     service.v2 = HEALTHY;
     service.run(MINUTE);
-    assert_eq!(service.raised(), []);
+    assert_eq!(service.firing(), []);
     service.run(15 * MINUTE);
-    assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
+    assert_eq!(service.fired_alarms.len(), 1, "{:?}", service.fired_alarms);
 }
 
 #[test]
@@ -111,7 +117,7 @@ fn successes_that_collapse_after_the_switch_are_found() {
     };
     for requests_per_second in [0.5, 5.0, 500.0] {
         let mut service = with_share(requests_per_second, 100, not_found, 0);
-        service.assert_raises(Kind::ReleaseHighErrorRate, 3 * MINUTE);
+        service.assert_fires(Kind::ReleaseHighErrorRate, 3 * MINUTE);
     }
 }
 
@@ -122,10 +128,10 @@ fn failure_rate_near_the_threshold_pages_once() {
         service.v1 = failing(0.055);
         service.run(HOUR);
         assert_eq!(
-            service.pages_of(Kind::ServiceHighErrorRate),
+            service.fired_count(Kind::ServiceHighErrorRate),
             1,
             "{:?}",
-            service.pages
+            service.fired_alarms
         );
     }
 }
@@ -135,11 +141,11 @@ fn alarms_about_a_release_end_with_its_rollback() {
     for v2 in [failing(0.5), SLOW] {
         let mut service = with_share(15.0, 5, v2, 0);
         service.run(5 * MINUTE);
-        assert_ne!(service.raised(), []);
+        assert_ne!(service.firing(), []);
 
         service.shift(0);
         service.run(5);
-        assert_eq!(service.raised(), []);
+        assert_eq!(service.firing(), []);
     }
 }
 
@@ -153,16 +159,16 @@ fn one_faulty_instance_does_not_count_against_its_release() {
         let mut service = with_share(15.0, 5, v2, seed);
         service.run(10 * MINUTE);
         assert_eq!(
-            service.raised(),
+            service.firing(),
             [Kind::InstanceHighErrorRate],
             "{:?}",
-            service.pages
+            service.fired_alarms
         );
         assert_eq!(
-            service.pages_of(Kind::ReleaseHighErrorRate),
+            service.fired_count(Kind::ReleaseHighErrorRate),
             0,
             "{:?}",
-            service.pages
+            service.fired_alarms
         );
     }
 }
@@ -180,13 +186,13 @@ fn instance_that_one_window_has_proven_faulty_counts_in_no_other() {
         service.run(10 * MINUTE);
 
         service.v2.has_dead_instance = true;
-        service.assert_raises(Kind::InstanceHighErrorRate, MINUTE);
-        service.pages.clear();
+        service.assert_fires(Kind::InstanceHighErrorRate, MINUTE);
+        service.fired_alarms.clear();
         service.run(10 * MINUTE);
 
-        assert!(!service.raised().contains(&Kind::ReleaseHighErrorRate));
-        let pages = service.pages_of(Kind::ReleaseHighErrorRate);
-        assert_eq!(pages, 0, "{:?}", service.pages);
+        assert!(!service.firing().contains(&Kind::ReleaseHighErrorRate));
+        let fired_alarms = service.fired_count(Kind::ReleaseHighErrorRate);
+        assert_eq!(fired_alarms, 0, "{:?}", service.fired_alarms);
     }
 }
 
@@ -198,34 +204,34 @@ fn instance_that_was_faulty_does_not_hide_a_release_that_fails_later() {
     };
     for seed in 0..SEEDS {
         let mut service = with_share(15.0, 5, v2, seed);
-        service.assert_raises(Kind::InstanceHighErrorRate, 5 * MINUTE);
+        service.assert_fires(Kind::InstanceHighErrorRate, 5 * MINUTE);
 
-        service.v2.fails = 0.5;
-        service.assert_raises(Kind::ReleaseHighErrorRate, 3 * MINUTE);
+        service.v2.error_rate = 0.5;
+        service.assert_fires(Kind::ReleaseHighErrorRate, 3 * MINUTE);
     }
 }
 
 /// A release in an outage, in which callers have ejected all instances but one.
-fn failing_on_last_instance(fails: f64) -> Release {
+fn failing_on_last_instance(error_rate: f64) -> Release {
     Release {
         instances_in_use: 1,
-        ..failing(fails)
+        ..failing(error_rate)
     }
 }
 
 #[test]
 fn instance_that_remains_in_an_outage_is_not_named() {
     for requests_per_second in [0.5, 5.0, 100.0] {
-        for (seed, fails) in (0..SEEDS).zip([0.3, 1.0].into_iter().cycle()) {
+        for (seed, error_rate) in (0..SEEDS).zip([0.3, 1.0].into_iter().cycle()) {
             let mut service = with_share(requests_per_second, 0, HEALTHY, seed);
-            service.v1 = failing_on_last_instance(fails);
-            service.assert_raises(Kind::ServiceHighErrorRate, 5 * MINUTE);
+            service.v1 = failing_on_last_instance(error_rate);
+            service.assert_fires(Kind::ServiceHighErrorRate, 5 * MINUTE);
 
             // The ejected instances return just after the outage, and have only successes.
             service.v1 = HEALTHY;
             service.run(12 * MINUTE);
-            let pages = service.pages_of(Kind::InstanceHighErrorRate);
-            assert_eq!(pages, 0, "{:?}", service.pages);
+            let fired_alarms = service.fired_count(Kind::InstanceHighErrorRate);
+            assert_eq!(fired_alarms, 0, "{:?}", service.fired_alarms);
         }
     }
 }
@@ -239,8 +245,8 @@ fn ejections_in_one_release_do_not_blame_the_other_for_a_shared_outage() {
         service.v1 = failing_on_last_instance(0.3);
         service.v2 = failing(0.3);
         service.run(5 * MINUTE);
-        assert_eq!(service.raised(), [Kind::ServiceHighErrorRate]);
-        assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
+        assert_eq!(service.firing(), [Kind::ServiceHighErrorRate]);
+        assert_eq!(service.fired_alarms.len(), 1, "{:?}", service.fired_alarms);
     }
 }
 
@@ -252,8 +258,8 @@ fn few_calls_to_ejected_instances_do_not_make_the_remaining_one_an_outlier() {
             without_ejection: 0.05,
             ..failing_on_last_instance(1.0)
         };
-        service.assert_raises(Kind::ServiceHighErrorRate, MINUTE);
-        assert_eq!(service.pages.len(), 1, "{:?}", service.pages);
+        service.assert_fires(Kind::ServiceHighErrorRate, MINUTE);
+        assert_eq!(service.fired_alarms.len(), 1, "{:?}", service.fired_alarms);
     }
 }
 
@@ -266,7 +272,7 @@ fn dead_instance_is_named_although_it_attracts_most_calls() {
         without_ejection: 0.05,
         ..HEALTHY
     };
-    service.assert_raises(Kind::InstanceHighErrorRate, 10);
+    service.assert_fires(Kind::InstanceHighErrorRate, 10);
 }
 
 #[test]
@@ -278,7 +284,7 @@ fn dead_first_instance_of_a_canary_is_named_as_soon_as_others_join() {
         has_dead_instance: true,
         ..HEALTHY
     };
-    service.assert_raises(Kind::InstanceHighErrorRate, 10);
+    service.assert_fires(Kind::InstanceHighErrorRate, 10);
 }
 
 #[test]
@@ -291,7 +297,7 @@ fn faulty_instance_is_named_once_others_get_calls_beside_it() {
         has_dead_instance: true,
         ..HEALTHY
     };
-    service.assert_raises(Kind::InstanceHighErrorRate, 20);
+    service.assert_fires(Kind::InstanceHighErrorRate, 20);
 }
 
 #[test]
@@ -304,31 +310,31 @@ fn outage_before_a_canary_does_not_count_against_the_old_release() {
     service.shift(50);
     service.run(10 * MINUTE);
     assert_eq!(
-        service.pages_of(Kind::ReleaseHighErrorRate),
+        service.fired_count(Kind::ReleaseHighErrorRate),
         0,
         "{:?}",
-        service.pages
+        service.fired_alarms
     );
 }
 
 /// The alarms of a healthy service that ships a release every three hours.
 fn false_alarms(
     requests_per_second: f64,
-    fails: f64,
+    error_rate: f64,
     hours: u64,
     seed: u64,
 ) -> Vec<(Kind, String)> {
-    let mut pages = Vec::new();
+    let mut fired_alarms = Vec::new();
     for deploy in 0..hours / 3 {
         let mut service = Service::new(requests_per_second, 1_000 * seed + deploy);
-        (service.v1, service.v2) = (failing(fails), failing(fails));
+        (service.v1, service.v2) = (failing(error_rate), failing(error_rate));
         for (percent, minutes) in [(0, 30), (5, 45), (50, 45), (100, 60)] {
             service.shift(percent);
             service.run(minutes * MINUTE);
         }
-        pages.extend(service.pages);
+        fired_alarms.extend(service.fired_alarms);
     }
-    pages
+    fired_alarms
 }
 
 const RATES: [f64; 7] = [0.05, 0.5, 2.0, 5.0, 20.0, 100.0, 1_000.0];

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use trimtab_load::findings::{Evidence, Finding, Kind, Raised};
-use trimtab_load::last_minutes::LastMinutes;
+use trimtab_load::findings::{Evidence, Finding, FiringAlarm, Kind};
 use trimtab_load::load::{LOAD_WINDOW, Load};
+use trimtab_load::recent_history::RecentHistory;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::{
@@ -33,7 +33,7 @@ const DRAWS_MAX: u64 = 20;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Release {
     /// The part of its calls that fail.
-    pub(crate) fails: f64,
+    pub(crate) error_rate: f64,
     /// The part of its other calls that get a client error.
     pub(crate) client_errors: f64,
     /// The median. Single calls take from a fifth of it to five times as long.
@@ -47,7 +47,7 @@ pub(crate) struct Release {
 }
 
 pub(crate) const HEALTHY: Release = Release {
-    fails: 0.0,
+    error_rate: 0.0,
     client_errors: 0.0,
     latency_ms: 20.0,
     has_dead_instance: false,
@@ -57,12 +57,12 @@ pub(crate) const HEALTHY: Release = Release {
 
 impl Release {
     /// The part of the calls that an instance gets.
-    fn part_of(self, number: u64) -> f64 {
-        let of_each = self.without_ejection / INSTANCES as f64;
+    fn traffic_fraction(self, number: u64) -> f64 {
+        let base_fraction = self.without_ejection / INSTANCES as f64;
         if number < self.instances_in_use {
-            of_each + (1.0 - self.without_ejection) / self.instances_in_use as f64
+            base_fraction + (1.0 - self.without_ejection) / self.instances_in_use as f64
         } else {
-            of_each
+            base_fraction
         }
     }
 }
@@ -71,7 +71,7 @@ pub(crate) struct Service {
     pub(crate) v1: Release,
     pub(crate) v2: Release,
     /// Each alarm that has begun.
-    pub(crate) pages: Vec<(Kind, String)>,
+    pub(crate) fired_alarms: Vec<(Kind, String)>,
     requests_per_second: f64,
     random: SmallRng,
     name: ServiceName,
@@ -80,8 +80,8 @@ pub(crate) struct Service {
     changed_at: u64,
     /// The two periods of the short window.
     recent: VecDeque<ServiceLoad>,
-    last_minutes: LastMinutes,
-    raised: Vec<Raised>,
+    recent_history: RecentHistory,
+    firing: Vec<FiringAlarm>,
 }
 
 impl Service {
@@ -90,7 +90,7 @@ impl Service {
         let mut service = Self {
             v1: HEALTHY,
             v2: HEALTHY,
-            pages: Vec::new(),
+            fired_alarms: Vec::new(),
             requests_per_second,
             random: SmallRng::seed_from_u64(seed),
             name: "s".parse().unwrap(),
@@ -98,8 +98,8 @@ impl Service {
             now: 0,
             changed_at: 0,
             recent: VecDeque::new(),
-            last_minutes: LastMinutes::default(),
-            raised: Vec::new(),
+            recent_history: RecentHistory::default(),
+            firing: Vec::new(),
         };
         for group in ["v1", "v2"] {
             (0..INSTANCES).for_each(|number| service.register(group, number));
@@ -169,24 +169,24 @@ impl Service {
     }
 
     #[track_caller]
-    pub(crate) fn assert_raises(&mut self, kind: Kind, within: u64) {
+    pub(crate) fn assert_fires(&mut self, kind: Kind, within: u64) {
         self.run(within);
-        assert!(self.raised().contains(&kind), "{:?}", self.pages);
+        assert!(self.firing().contains(&kind), "{:?}", self.fired_alarms);
     }
 
-    pub(crate) fn raised(&self) -> Vec<Kind> {
-        self.raised.iter().map(|raised| raised.kind).collect()
+    pub(crate) fn firing(&self) -> Vec<Kind> {
+        self.firing.iter().map(|firing| firing.kind).collect()
     }
 
-    pub(crate) fn pages_of(&self, kind: Kind) -> usize {
-        self.pages
+    pub(crate) fn fired_count(&self, kind: Kind) -> usize {
+        self.fired_alarms
             .iter()
-            .filter(|(paged, _)| *paged == kind)
+            .filter(|(fired, _)| *fired == kind)
             .count()
     }
 
     /// The findings about v2 that the guard of a switch to it sees.
-    pub(crate) fn objections_to_v2(&self) -> Vec<Kind> {
+    pub(crate) fn guard_findings_for_v2(&self) -> Vec<Kind> {
         let findings = self
             .find(|evidence| evidence.findings_for_change(vec![group("v2")], vec![group("v1")]));
         let subjects = findings.iter().map(|finding| &finding.subject);
@@ -210,27 +210,27 @@ impl Service {
         findings(Evidence {
             view: &service.view().unwrap(),
             recent: &recent,
-            long: &self.last_minutes.windows(service, 1_000 * self.now),
+            long: &self.recent_history.windows(service, 1_000 * self.now),
             is_settled: self.now > self.changed_at + LOAD_WINDOW.as_secs(),
-            raised: &self.raised,
+            firing: &self.firing,
         })
     }
 
     fn update_alarms(&mut self) {
         let findings = self.find(|evidence| evidence.findings());
-        let before = std::mem::take(&mut self.raised);
+        let before = std::mem::take(&mut self.firing);
 
         for finding in findings {
             let (kind, group) = (finding.subject.kind(), finding.subject.group().cloned());
             let known = before
                 .iter()
-                .find(|raised| raised.kind == kind && raised.group == group);
-            let age = known.map(|raised| raised.age + Duration::from_secs(PERIOD));
+                .find(|firing| firing.kind == kind && firing.group == group);
+            let age = known.map(|firing| firing.age + Duration::from_secs(PERIOD));
             if age.is_none() {
-                self.pages
+                self.fired_alarms
                     .push((kind, format!("at {} s: {}", self.now, finding.message)));
             }
-            self.raised.push(Raised {
+            self.firing.push(FiringAlarm {
                 kind,
                 group,
                 age: age.unwrap_or_default(),
@@ -249,10 +249,16 @@ impl Service {
             let expected = self.requests_per_second * PERIOD as f64 * f64::from(weight) / 1e4;
 
             for number in 0..INSTANCES {
-                let of_instance = expected * release.part_of(number);
+                let instance_load = expected * release.traffic_fraction(number);
                 let is_dead = release.has_dead_instance && number == 0;
-                let fails = if is_dead { 1.0 } else { release.fails };
-                let load = self.requests(of_instance, Release { fails, ..release });
+                let error_rate = if is_dead { 1.0 } else { release.error_rate };
+                let load = self.requests(
+                    instance_load,
+                    Release {
+                        error_rate,
+                        ..release
+                    },
+                );
                 add(&mut period, &group(name), &format!("{name}-{number}"), load);
             }
         }
@@ -260,9 +266,9 @@ impl Service {
         let start_ms = 1_000 * self.now;
         self.now += PERIOD;
         let now_ms = 1_000 * self.now;
-        self.last_minutes.add("s", start_ms..now_ms, &period);
-        self.last_minutes.expire(now_ms);
-        self.last_minutes.follow_switches(&self.registry, now_ms);
+        self.recent_history.add("s", start_ms..now_ms, &period);
+        self.recent_history.expire(now_ms);
+        self.recent_history.track_switches(&self.registry, now_ms);
 
         self.recent.push_front(period);
         self.recent
@@ -271,10 +277,10 @@ impl Service {
 
     /// The calls to one instance.
     fn requests(&mut self, expected: f64, release: Release) -> Load {
-        let errors = self.poisson(expected * release.fails);
-        let answered = expected * (1.0 - release.fails);
-        let client_errors = self.poisson(answered * release.client_errors);
-        let successes = self.poisson(answered * (1.0 - release.client_errors));
+        let errors = self.poisson(expected * release.error_rate);
+        let non_errors = expected * (1.0 - release.error_rate);
+        let client_errors = self.poisson(non_errors * release.client_errors);
+        let successes = self.poisson(non_errors * (1.0 - release.client_errors));
 
         let mut drawn = Latencies::default();
         let draws = successes.min(DRAWS_MAX);
@@ -347,10 +353,10 @@ fn add(service: &mut ServiceLoad, group: &GroupName, instance: &str, load: Load)
     if load.requests == 0 {
         return;
     }
-    let of_group = service.groups.entry(Some(group.clone())).or_default();
-    *of_group = of_group.merge(load);
+    let group_load = service.groups.entry(Some(group.clone())).or_default();
+    *group_load = group_load.merge(load);
 
     let instances = service.instances.entry(group.clone()).or_default();
-    let of_instance = instances.entry(instance.parse().unwrap()).or_default();
-    *of_instance = of_instance.merge(load);
+    let instance_load = instances.entry(instance.parse().unwrap()).or_default();
+    *instance_load = instance_load.merge(load);
 }

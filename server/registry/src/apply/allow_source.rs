@@ -5,7 +5,7 @@ use crate::model::command::{AllowSource, Change, RemoveSource};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::Instance;
 use crate::model::name::{InstanceId, ServiceName};
-use crate::model::outcome::{Done, Outcome};
+use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::Position;
 use crate::model::service::Service;
@@ -18,28 +18,28 @@ impl Registry {
     pub(crate) fn allow_source(
         &mut self,
         at: Position,
-        asked: &AllowSource,
-    ) -> Result<Done, Rejection> {
-        let verb = if asked.deny { "deny" } else { "allow" };
-        let what = format!("{verb} {} in service {}", asked.from, asked.service);
+        request: &AllowSource,
+    ) -> Result<Output, Rejection> {
+        let verb = if request.deny { "deny" } else { "allow" };
+        let description = format!("{verb} {} in service {}", request.from, request.service);
         let subject = Subject {
-            service: Some(asked.service.clone()),
-            names: vec![asked.from.to_string()],
+            service: Some(request.service.clone()),
+            names: vec![request.from.to_string()],
             revokes: false,
         };
 
-        self.change_cluster_once(&asked.change, what, subject, |registry| {
-            registry.set_allowed(at, asked)
+        self.change_cluster_once(&request.change, description, subject, |registry| {
+            registry.set_allowed(at, request)
         })
     }
 
-    fn set_allowed(&mut self, at: Position, asked: &AllowSource) -> Result<Done, Rejection> {
+    fn set_allowed(&mut self, at: Position, request: &AllowSource) -> Result<Output, Rejection> {
         let AllowSource {
             service,
             from,
             deny,
             change,
-        } = asked;
+        } = request;
 
         // There is nothing to do if the namespace is already allowed or denied as requested.
         let is_allowed = self.allowed_in(service).contains(from);
@@ -48,42 +48,50 @@ impl Registry {
         }
 
         if !deny {
-            self.decide_allowed(service, from, *deny)?;
-            let what = format!("allow {from} in service {service}");
-            return Ok(self.conclude(at, what, change, Vec::new()));
+            self.update_allowed(service, from, *deny)?;
+            let description = format!("allow {from} in service {service}");
+            return Ok(self.commit_source_change(at, description, change, Vec::new()));
         }
 
-        let leaves =
+        let should_remove =
             |instance: &Instance| instance.origin().is_some_and(|origin| origin.from == *from);
-        let what = format!("the instances of {from}");
-        let removals = plan_removals(self.service(service).into_iter(), &what, change, leaves)?;
+        let description = format!("the instances of {from}");
+        let removals = plan_removals(
+            self.service(service).into_iter(),
+            &description,
+            change,
+            should_remove,
+        )?;
 
-        self.decide_allowed(service, from, *deny)?;
-        let what = format!("deny {from} in service {service}");
-        Ok(self.conclude(at, what, change, removals))
+        self.update_allowed(service, from, *deny)?;
+        let description = format!("deny {from} in service {service}");
+        Ok(self.commit_source_change(at, description, change, removals))
     }
 
     pub(crate) fn remove_source(
         &mut self,
         at: Position,
-        asked: &RemoveSource,
-    ) -> Result<Done, Rejection> {
-        let what = format!("remove source {}", source_label(asked));
-        self.change_cluster_once(&asked.change, what, Subject::default(), |registry| {
-            registry.remove_instances_of(at, asked)
-        })
+        request: &RemoveSource,
+    ) -> Result<Output, Rejection> {
+        let description = format!("remove source {}", source_label(request));
+        self.change_cluster_once(
+            &request.change,
+            description,
+            Subject::default(),
+            |registry| registry.remove_source_instances(at, request),
+        )
     }
 
-    fn remove_instances_of(
+    fn remove_source_instances(
         &mut self,
         at: Position,
-        asked: &RemoveSource,
-    ) -> Result<Done, Rejection> {
+        request: &RemoveSource,
+    ) -> Result<Output, Rejection> {
         let RemoveSource {
             source,
             namespace,
             change,
-        } = asked;
+        } = request;
 
         // A repeated request may find the source gone because its first attempt has removed it.
         // That is not an error.
@@ -91,7 +99,7 @@ impl Registry {
             return Err(Missing::Source(source.clone()).into());
         }
 
-        let leaves = |instance: &Instance| {
+        let should_remove = |instance: &Instance| {
             instance.origin().is_some_and(|origin| {
                 origin.from.source == *source
                     && namespace
@@ -99,35 +107,46 @@ impl Registry {
                         .is_none_or(|only| origin.from.namespace == *only)
             })
         };
-        let what = format!("the instances of source {}", source_label(asked));
+        let description = format!("the instances of source {}", source_label(request));
 
         // The source may have come back while this request was delayed.
-        let mut instances = self.services_of(source).flat_map(Service::instances);
+        let mut instances = self
+            .services_for_source(source)
+            .flat_map(Service::instances);
         if let Some(started) = change.started
-            && instances.any(|instance| leaves(instance) && instance.lease > started)
+            && instances.any(|instance| should_remove(instance) && instance.lease > started)
         {
-            let what = format!("remove {what}");
-            return Err(Rejection::Overtaken { what });
+            let description = format!("remove {description}");
+            return Err(Rejection::Overtaken { description });
         }
         drop(instances);
 
-        let removals = plan_removals(self.services_of(source), &what, change, leaves)?;
+        let removals = plan_removals(
+            self.services_for_source(source),
+            &description,
+            change,
+            should_remove,
+        )?;
         if removals.is_empty() {
             return Ok(unchanged());
         }
 
-        Ok(self.conclude(at, format!("remove {what}"), change, removals))
+        Ok(self.commit_source_change(at, format!("remove {description}"), change, removals))
     }
 
     /// Records a change, and removes its instances.
-    fn conclude(
+    fn commit_source_change(
         &mut self,
         at: Position,
-        what: String,
+        description: String,
         change: &Change,
         removals: Removals,
-    ) -> Done {
-        let mut events = vec![Event::ClusterChanged(self.record_at(at, what, change))];
+    ) -> Output {
+        let mut events = vec![Event::ClusterChanged(self.record_at(
+            at,
+            description,
+            change,
+        ))];
 
         let mut removed = 0;
         for (name, ids) in removals {
@@ -140,24 +159,26 @@ impl Registry {
             changed: true,
             removed,
         };
-        Done { outcome, events }
+        Output { outcome, events }
     }
 }
 
 /// Returns the instances that leave. Without `force`, each service must keep a ready instance.
 fn plan_removals<'a>(
     services: impl Iterator<Item = &'a Service>,
-    what: &str,
+    description: &str,
     change: &Change,
-    leaves: impl Fn(&Instance) -> bool,
+    should_remove: impl Fn(&Instance) -> bool,
 ) -> Result<Removals, Rejection> {
     let mut removals = Vec::new();
     for service in services {
         if !change.force {
-            service.check_ready_without(what, &leaves)?;
+            service.check_ready_without(description, &should_remove)?;
         }
 
-        let leaving = service.instances().filter(|instance| leaves(instance));
+        let leaving = service
+            .instances()
+            .filter(|instance| should_remove(instance));
         let ids: Vec<_> = leaving.map(|instance| instance.id().clone()).collect();
         if !ids.is_empty() {
             removals.push((service.name().clone(), ids));
@@ -166,15 +187,15 @@ fn plan_removals<'a>(
     Ok(removals)
 }
 
-fn source_label(asked: &RemoveSource) -> String {
-    match &asked.namespace {
-        Some(namespace) => format!("{}/{namespace}", asked.source),
-        None => asked.source.to_string(),
+fn source_label(request: &RemoveSource) -> String {
+    match &request.namespace {
+        Some(namespace) => format!("{}/{namespace}", request.source),
+        None => request.source.to_string(),
     }
 }
 
-fn unchanged() -> Done {
-    Done::without_events(Outcome::SourceChanged {
+fn unchanged() -> Output {
+    Output::without_events(Outcome::SourceChanged {
         changed: false,
         removed: 0,
     })

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use crate::apply::shift::{self, Planned};
+use crate::apply::shift::{self, RoutePlan};
 use crate::model::command::{Change, ServiceShift, Target};
 use crate::model::group::Group;
 use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
 use crate::model::notice::{NextStep, Notice, Verb};
-use crate::model::rejection::{DeployRefusal, Rejection, percent};
+use crate::model::rejection::{DeployRejection, Rejection, percent};
 use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
 use crate::model::state::Registry;
@@ -24,7 +24,7 @@ impl Registry {
         current: &Route,
         request: &ServiceShift,
         change: &Change,
-    ) -> Result<Planned, Rejection> {
+    ) -> Result<RoutePlan, Rejection> {
         let Target::Canary { group, replace, .. } = &request.target else {
             return shift::plan(service, current, request, change);
         };
@@ -48,11 +48,11 @@ impl Registry {
             return shift::plan(service, current, request, change);
         };
         if !replace {
-            let refusal = DeployRefusal::OtherCanary {
+            let rejection = DeployRejection::OtherCanary {
                 service: service.name().clone(),
                 canary: other.clone(),
             };
-            return Err(refusal.into());
+            return Err(rejection.into());
         }
 
         // After a switch, the old release may no longer be able to take the traffic back. The
@@ -102,14 +102,14 @@ impl Registry {
         group: &GroupName,
     ) -> Vec<GroupName> {
         let is_unfinished = |other: &&Group| {
-            let began_as_canary = other
+            let started_as_canary = other
                 .raise
                 .as_ref()
                 .is_some_and(|raise| raise.kind == ChangeKind::Canary);
             let has_control = service
                 .predecessors(&other.name)
                 .any(|control| current.weights.get(&control.name) > 0);
-            (began_as_canary && has_control) || self.is_under_analysis(service, &other.name)
+            (started_as_canary && has_control) || self.is_under_analysis(service, &other.name)
         };
 
         service
@@ -133,9 +133,9 @@ fn plan_replacement(
     request: &ServiceShift,
     change: &Change,
     replaced: Vec<GroupName>,
-) -> Result<Planned, Rejection> {
-    let stays = |name: &GroupName| !replaced.contains(name);
-    let Some(remaining) = current.weights.keep(stays) else {
+) -> Result<RoutePlan, Rejection> {
+    let should_keep = |name: &GroupName| !replaced.contains(name);
+    let Some(remaining) = current.weights.keep(should_keep) else {
         return shift::plan(service, current, request, change);
     };
 
@@ -145,7 +145,7 @@ fn plan_replacement(
     let mut planned = shift::plan_weights(service, current, request, change, (weights, kind))?;
 
     if let Some(new) = &mut planned.new {
-        new.route = Arc::new(new.route.keep_rules(stays));
+        new.route = Arc::new(new.route.keep_rules(should_keep));
     }
     for canary in &replaced {
         let warning = format!("this rolls back the previous canary, {canary}");

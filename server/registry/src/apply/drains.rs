@@ -63,8 +63,8 @@ impl Service {
             .map(|(id, _)| id.clone());
         let Some(oldest) = oldest else {
             return Err(Rejection::Full {
-                what: format!("the number of drained instances of service {}", self.name),
-                bound: DRAINS_MAX as u64,
+                description: format!("the number of drained instances of service {}", self.name),
+                limit: DRAINS_MAX as u64,
                 remedy: "end drains, or tear the group down".to_owned(),
                 verb: Some(Verb::Undrain),
             });
@@ -95,7 +95,7 @@ impl Service {
             ..Change::default()
         };
         let id = instance.id.to_string();
-        self.note(instance.lease, ChangeKind::Undrain, id, &change);
+        self.record_change(instance.lease, ChangeKind::Undrain, id, &change);
     }
 }
 

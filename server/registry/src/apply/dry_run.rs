@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::model::command::Command;
 use crate::model::name::ServiceName;
-use crate::model::outcome::{Outcome, Routed};
+use crate::model::outcome::{Outcome, RouteUpdate};
 use crate::model::rejection::Rejection;
 use crate::model::revision::{Position, Revision};
 use crate::model::service::Service;
@@ -68,13 +68,13 @@ impl Registry {
                 .unwrap_or_default()
         };
         match command {
-            Command::Register(asked) => revision_of(&asked.service),
-            Command::RegisterBatch(asked) => revision_of(&asked.first.service),
-            Command::SetStatus(asked) => revision_of(&asked.lease.service),
-            Command::Deregister(asked) => revision_of(&asked.lease.service),
-            Command::Teardown(asked) => revision_of(&asked.service),
-            Command::AdjustInstance(asked) => revision_of(&asked.service),
-            Command::SyncInstances(asked) => revision_of(&asked.service),
+            Command::Register(request) => revision_of(&request.service),
+            Command::RegisterBatch(request) => revision_of(&request.first.service),
+            Command::SetStatus(request) => revision_of(&request.lease.service),
+            Command::Deregister(request) => revision_of(&request.lease.service),
+            Command::Teardown(request) => revision_of(&request.service),
+            Command::AdjustInstance(request) => revision_of(&request.service),
+            Command::SyncInstances(request) => revision_of(&request.service),
             Command::ExpireLeases(_)
             | Command::AllowSource(_)
             | Command::RemoveSource(_)
@@ -85,18 +85,18 @@ impl Registry {
             | Command::MoveRollout(_)
             | Command::ConfirmNotification(_)
             | Command::SetClusterVersion(_) => self.applied().revision(),
-            Command::Shift(asked) => {
-                self.newest_route(asked.shifts.iter().map(|shift| &shift.service))
+            Command::Shift(request) => {
+                self.newest_route(request.shifts.iter().map(|shift| &shift.service))
             }
-            Command::Rollback(asked) => {
-                self.newest_route(asked.targets.iter().map(|target| &target.service))
+            Command::Rollback(request) => {
+                self.newest_route(request.targets.iter().map(|target| &target.service))
             }
         }
     }
 }
 
 /// Removes the revision `planned` from the answer of a dry run, because no log entry has it.
-fn hide_planned_revision(routed: &mut Routed, planned: Revision, latest: Revision) {
+fn hide_planned_revision(routed: &mut RouteUpdate, planned: Revision, latest: Revision) {
     if routed.revision != planned {
         return;
     }

@@ -7,7 +7,7 @@ use crate::model::command::{ExpireLeases, LEASES_PER_EXPIRY_MAX};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::LeaseKey;
 use crate::model::name::{InstanceId, ServiceName};
-use crate::model::outcome::{Done, ExpiryResult, Outcome};
+use crate::model::outcome::{ExpiryResult, Outcome, Output};
 use crate::model::rejection::Rejection;
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Exit;
@@ -18,9 +18,9 @@ impl Registry {
     pub(crate) fn expire_leases(
         &mut self,
         at: Position,
-        asked: &ExpireLeases,
-    ) -> Result<Done, Rejection> {
-        let count = asked.len();
+        request: &ExpireLeases,
+    ) -> Result<Output, Rejection> {
+        let count = request.len();
         if count > LEASES_PER_EXPIRY_MAX {
             let value = format_args!("{count} leases");
             let rule = format!("must name at most {LEASES_PER_EXPIRY_MAX} leases");
@@ -30,27 +30,27 @@ impl Registry {
         let mut result = ExpiryResult::default();
         let mut events = Vec::new();
         // A deposed leader may have missed keepalives, so all its decisions count as stale.
-        if asked.term == at.term {
-            result.suspected = self.suspect(at, asked, &mut events);
-            result.revived = self.revive(at, asked, &mut events);
-            result.expired = self.expire(at, asked, &mut events);
+        if request.term == at.term {
+            result.suspected = self.suspect(at, request, &mut events);
+            result.revived = self.revive(at, request, &mut events);
+            result.expired = self.expire(at, request, &mut events);
         }
         result.stale = count as u32 - result.suspected - result.revived - result.expired;
 
         let outcome = Outcome::LeasesExpired(result);
-        Ok(Done {
+        Ok(Output {
             outcome,
-            events: announce_once(events),
+            events: dedup_service_events(events),
         })
     }
 
     /// Marks instances as SUSPECT, and removes those whose address another process has taken.
     /// Returns the number of marked instances.
-    fn suspect(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
+    fn suspect(&mut self, at: Position, request: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let since = at.revision();
         let mut suspected = 0;
         let mut reused = Vec::new();
-        for key in &asked.suspect {
+        for key in &request.suspect {
             let is_trusted = self
                 .leased_instance(key)
                 .is_some_and(|instance| instance.suspect_since().is_none());
@@ -59,12 +59,12 @@ impl Registry {
             }
 
             let exit = Exit {
-                at_ms: asked.at_ms,
+                at_ms: request.at_ms,
                 code: None,
             };
             self.record_restart(&key.service, &key.instance, exit);
 
-            if self.set_suspect(at, asked.at_ms, key, events, true) {
+            if self.set_suspect(at, request.at_ms, key, events, true) {
                 if self.has_lost_address(key) {
                     reused.push(key.clone());
                 }
@@ -74,18 +74,18 @@ impl Registry {
             }
         }
 
-        events.extend(self.remove_reused(at, asked.at_ms, &reused));
+        events.extend(self.remove_reused(at, request.at_ms, &reused));
         suspected
     }
 
     /// Ends the suspicion of instances whose keepalives have returned. Returns their number.
-    fn revive(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
+    fn revive(&mut self, at: Position, request: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut revived = 0;
-        for key in &asked.revive {
+        for key in &request.revive {
             let is_suspect = self
                 .leased_instance(key)
                 .is_some_and(|instance| instance.suspect_since().is_some());
-            if is_suspect && self.set_suspect(at, asked.at_ms, key, events, false) {
+            if is_suspect && self.set_suspect(at, request.at_ms, key, events, false) {
                 self.forget_restart(&key.service, &key.instance);
                 events.push(Event::LeaseRevived { key: key.clone() });
                 revived += 1;
@@ -96,9 +96,9 @@ impl Registry {
 
     /// Removes the instances that have been SUSPECT without a break since the revision that the
     /// leader saw. Returns their number.
-    fn expire(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
+    fn expire(&mut self, at: Position, request: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut by_service: BTreeMap<&ServiceName, Vec<&InstanceId>> = BTreeMap::new();
-        for expiry in &asked.expire {
+        for expiry in &request.expire {
             let since = self
                 .leased_instance(&expiry.key)
                 .and_then(|instance| instance.suspect_since());
@@ -114,7 +114,7 @@ impl Registry {
             instances.dedup();
             expired += instances.len() as u32;
             let kind = InstanceChangeKind::Expired;
-            events.extend(self.remove(at, asked.at_ms, kind, service, &instances));
+            events.extend(self.remove(at, request.at_ms, kind, service, &instances));
         }
         expired
     }
@@ -135,7 +135,7 @@ impl Registry {
 
         events.extend(service.edit(&key.instance, |instance| {
             instance.suspect_since = if suspect { at.revision() } else { Revision(0) };
-            instance.note_status(at_ms, None);
+            instance.record_status(at_ms, None);
         }));
         service.revision = at.revision();
         events.extend(service.changed());
@@ -145,7 +145,7 @@ impl Registry {
 
 /// Keeps one [`Event::ServiceChanged`] for each service, because a command creates only one new
 /// view of a service.
-pub(crate) fn announce_once(events: Vec<Event>) -> Vec<Event> {
+pub(crate) fn dedup_service_events(events: Vec<Event>) -> Vec<Event> {
     let mut changed = BTreeSet::new();
     let mut kept = Vec::with_capacity(events.len());
     for event in events {

@@ -3,8 +3,8 @@
 use crate::model::command::{Forget, SERVICES_PER_CHANGE_MAX};
 use crate::model::event::Event;
 use crate::model::name::ServiceName;
-use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
+use crate::model::outcome::Output;
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
@@ -13,21 +13,24 @@ use crate::model::validation_error::Invalid;
 impl Registry {
     /// Removes all of the services or none. Services that are not registered are skipped, so that
     /// the request may be repeated.
-    pub(crate) fn forget(&mut self, at: Position, asked: &Forget) -> Result<Done, Rejection> {
-        let count = asked.services.len();
+    pub(crate) fn forget(&mut self, at: Position, request: &Forget) -> Result<Output, Rejection> {
+        let count = request.services.len();
         if !(1..=SERVICES_PER_CHANGE_MAX).contains(&count) {
             return Err(Invalid::new("services", count, "must be 1 to 64").into());
         }
 
-        let started = asked.change.started;
-        let known = asked.services.iter().filter_map(|name| self.service(name));
+        let started = request.change.started;
+        let known = request
+            .services
+            .iter()
+            .filter_map(|name| self.service(name));
         for service in known {
             let instances = service.instances().len();
             // A service that has changed since the request started may have had instances
             // meanwhile.
             let is_newer = started.is_some_and(|started| service.revision() > started);
             if instances == 0 && is_newer {
-                return Err(Rejection::UsedMeanwhile(service.name().clone()));
+                return Err(Rejection::ConcurrentUse(service.name().clone()));
             }
             if instances > 0 {
                 return Err(Rejection::InUse {
@@ -38,18 +41,18 @@ impl Registry {
         }
 
         // Forgetting a service also drops its allowed namespaces.
-        for request in &self.cluster.requests {
-            if let Some(service) = &request.subject.service
-                && asked.services.contains(service)
-                && started.is_some_and(|started| request.revision > started)
+        for earlier in &self.cluster.requests {
+            if let Some(service) = &earlier.subject.service
+                && request.services.contains(service)
+                && started.is_some_and(|started| earlier.revision > started)
             {
-                return Err(Rejection::UsedMeanwhile(service.clone()));
+                return Err(Rejection::ConcurrentUse(service.clone()));
             }
         }
 
         let mut forgotten = Vec::with_capacity(count);
         let mut events = Vec::with_capacity(count);
-        for name in &asked.services {
+        for name in &request.services {
             let mut was_known = self.forget_allowed(name);
             if let Some(service) = self.service_mut(name) {
                 service.end(at.revision());
@@ -64,8 +67,8 @@ impl Registry {
 
         if !forgotten.is_empty() {
             let names: Vec<&str> = forgotten.iter().map(ServiceName::as_str).collect();
-            let what = format!("forget {}", names.join(", "));
-            let record = self.record_at(at, what, &asked.change);
+            let description = format!("forget {}", names.join(", "));
+            let record = self.record_at(at, description, &request.change);
             events.push(Event::ClusterChanged(record));
         }
 
@@ -73,6 +76,6 @@ impl Registry {
             revision: at.revision(),
             services: forgotten,
         };
-        Ok(Done { outcome, events })
+        Ok(Output { outcome, events })
     }
 }

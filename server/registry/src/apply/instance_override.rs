@@ -1,16 +1,16 @@
 //! Drains and capacities that operators set on instances.
 
-use crate::apply::routing::expect;
-use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::apply::routing::check_expected_revision;
 use crate::model::command::{AdjustInstance, Adjustment};
 use crate::model::event::Event;
 use crate::model::history::ChangeKind;
 use crate::model::instance::Instance;
 use crate::model::name::GroupName;
 use crate::model::notice::{NextStep, Notice, Verb};
-use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
+use crate::model::outcome::Output;
 use crate::model::rejection::{Missing, Rejection, percent};
+use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
 use crate::model::service::Service;
 use crate::model::state::Registry;
@@ -19,76 +19,83 @@ impl Registry {
     pub(crate) fn adjust(
         &mut self,
         at: Position,
-        asked: &AdjustInstance,
-    ) -> Result<Done, Rejection> {
-        let content = Asked::Adjust(asked.instance.clone(), asked.adjustment);
-        let request = [(&asked.service, content)];
+        request: &AdjustInstance,
+    ) -> Result<Output, Rejection> {
+        let operation = Operation::Adjust(request.instance.clone(), request.adjustment);
+        let operations = [(&request.service, operation)];
 
-        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+        let replay = |registry: &Self, earlier: &RequestRecord| {
             let service = registry
-                .service(&asked.service)
-                .ok_or_else(|| Missing::Service(asked.service.clone()))?;
+                .service(&request.service)
+                .ok_or_else(|| Missing::Service(request.service.clone()))?;
             Ok(Outcome::Adjusted {
                 revision: service.revision,
-                instance: service.instance(&asked.instance).cloned(),
+                instance: service.instance(&request.instance).cloned(),
                 warnings: service.replaced_since(earlier).into_iter().collect(),
             })
         };
 
-        let carry_out = |registry: &mut Self| registry.set_on_instance(at, asked);
-        self.answer_once(at, &asked.change, &request, repeat, carry_out)
+        let execute = |registry: &mut Self| registry.execute_adjustment(at, request);
+        self.execute_once(at, &request.change, &operations, replay, execute)
     }
 
-    fn set_on_instance(&mut self, at: Position, asked: &AdjustInstance) -> Result<Done, Rejection> {
-        let id = &asked.instance;
+    fn execute_adjustment(
+        &mut self,
+        at: Position,
+        request: &AdjustInstance,
+    ) -> Result<Output, Rejection> {
+        let id = &request.instance;
         let service = self
-            .service_mut(&asked.service)
-            .ok_or_else(|| Missing::Service(asked.service.clone()))?;
+            .service_mut(&request.service)
+            .ok_or_else(|| Missing::Service(request.service.clone()))?;
 
         // A drain can outlast its instance, so an undrain does not need a registered instance.
-        let ends_drain = asked.adjustment == Adjustment::Undrain && service.drains.contains_key(id);
+        let ends_drain =
+            request.adjustment == Adjustment::Undrain && service.drains.contains_key(id);
         if service.instance(id).is_none() && !ends_drain {
             return Err(Rejection::NotFound(Missing::Instance {
-                service: asked.service.clone(),
+                service: request.service.clone(),
                 instance: id.clone(),
             }));
         }
-        expect(service, asked.expected)?;
+        check_expected_revision(service, request.expected)?;
 
         let is_drain = matches!(
-            asked.adjustment,
+            request.adjustment,
             Adjustment::Drain(_) | Adjustment::DrainProcess(_)
         );
-        if is_drain && !asked.change.force {
-            let what = format!("instance {id}");
-            service.check_ready_without(&what, |instance| instance.id() == id)?;
+        if is_drain && !request.change.force {
+            let description = format!("instance {id}");
+            service.check_ready_without(&description, |instance| instance.id() == id)?;
         }
 
-        let events = service.adjust(at.revision(), asked)?;
+        let events = service.adjust(at.revision(), request)?;
         let instance = service.instance(id).cloned();
-        let warnings = instance.iter().flat_map(|instance| warn(service, instance));
+        let warnings = instance
+            .iter()
+            .flat_map(|instance| readiness_warnings(service, instance));
         let outcome = Outcome::Adjusted {
             revision: service.revision,
             warnings: warnings.collect(),
             instance,
         };
-        Ok(Done { outcome, events })
+        Ok(Output { outcome, events })
     }
 }
 
 impl Service {
     /// Applies an adjustment, and records it in the history. Returns no events if nothing changes.
-    fn adjust(&mut self, at: Revision, asked: &AdjustInstance) -> Result<Vec<Event>, Rejection> {
-        let id = &asked.instance;
-        let mut what = id.to_string();
-        let (kind, is_changed) = match asked.adjustment {
+    fn adjust(&mut self, at: Revision, request: &AdjustInstance) -> Result<Vec<Event>, Rejection> {
+        let id = &request.instance;
+        let mut description = id.to_string();
+        let (kind, is_changed) = match request.adjustment {
             Adjustment::Drain(for_ms) => (
                 ChangeKind::Drain,
-                self.drain(id, for_ms, None, &asked.change)?,
+                self.drain(id, for_ms, None, &request.change)?,
             ),
             Adjustment::DrainProcess(process) => (
                 ChangeKind::Drain,
-                self.drain(id, None, Some(process), &asked.change)?,
+                self.drain(id, None, Some(process), &request.change)?,
             ),
             Adjustment::Undrain => (ChangeKind::Undrain, self.drains.remove(id).is_some()),
             Adjustment::Capacity(capacity) => {
@@ -96,7 +103,7 @@ impl Service {
                     .instance(id)
                     .map(|instance| instance.declared_capacity());
                 let new = capacity.or(declared).unwrap_or_default().get();
-                what = format!("{id}: {new}");
+                description = format!("{id}: {new}");
 
                 let is_changed = self
                     .instance(id)
@@ -111,27 +118,27 @@ impl Service {
         let is_drained = self.drains.contains_key(id);
         let leaving = self.edit(id, |instance| {
             instance.force_drained = is_drained;
-            if let Adjustment::Capacity(capacity) = asked.adjustment {
+            if let Adjustment::Capacity(capacity) = request.adjustment {
                 instance.capacity_override = capacity;
             }
         });
 
         self.revision = at;
-        self.note(at, kind, what, &asked.change);
+        self.record_change(at, kind, description, &request.change);
         Ok(leaving.into_iter().chain(self.changed()).collect())
     }
 }
 
 /// Warns if the instance's group has weight but no ready instance, or if no
 /// instance that takes calls is left.
-fn warn(service: &Service, instance: &Instance) -> Vec<Notice> {
+fn readiness_warnings(service: &Service, instance: &Instance) -> Vec<Notice> {
     let group = instance.group();
     let tallies = service.tally();
-    let carrying = service
+    let serving = service
         .route()
         .map(|route| service.destination(route, &tallies).groups)
         .unwrap_or_default();
-    if carrying.is_empty() {
+    if serving.is_empty() {
         let name = service.name();
         let id = instance.id();
         let text = format!("no instance of {name} is ready: all its calls fail");
@@ -140,15 +147,15 @@ fn warn(service: &Service, instance: &Instance) -> Vec<Notice> {
     }
 
     let weight = service.weight(group);
-    if weight == 0 || carrying.contains(&group) {
+    if weight == 0 || serving.contains(&group) {
         return Vec::new();
     }
 
-    let carrying: Vec<&str> = carrying.into_iter().map(GroupName::as_str).collect();
+    let serving: Vec<&str> = serving.into_iter().map(GroupName::as_str).collect();
     let text = format!(
         "group {group} has weight {}% and no ready instance: its calls go to {}",
         percent(weight),
-        carrying.join(", ")
+        serving.join(", ")
     );
     vec![text.into()]
 }

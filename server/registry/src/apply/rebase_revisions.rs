@@ -10,10 +10,10 @@ use crate::model::state::Registry;
 
 /// The error for a position that the registry has already passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the registry has applied entry {} and cannot continue at entry {}", .applied.index, .asked.index)]
-pub struct NotLater {
+#[error("the registry has applied entry {} and cannot continue at entry {}", .applied.index, .requested.index)]
+pub struct RebaseError {
     /// The requested position.
-    pub asked: Position,
+    pub requested: Position,
     /// The last entry that the registry applied.
     pub applied: Position,
 }
@@ -38,10 +38,13 @@ impl Registry {
     ///
     /// # Errors
     /// `at` is not after the last applied entry. Nothing changed.
-    pub fn rebase_revisions(&mut self, at: Position) -> Result<(), NotLater> {
+    pub fn rebase_revisions(&mut self, at: Position) -> Result<(), RebaseError> {
         let applied = self.applied();
         if at.index <= applied.index {
-            return Err(NotLater { asked: at, applied });
+            return Err(RebaseError {
+                requested: at,
+                applied,
+            });
         }
 
         self.skip(at);

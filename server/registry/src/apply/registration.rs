@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 
-use crate::apply::expire_leases::announce_once;
-use crate::apply::reported_routes::{recover, takes_effect};
-use crate::guards::room::{check_room, room_for_group};
+use crate::apply::expire_leases::dedup_service_events;
+use crate::apply::reported_routes::{recover, should_recover};
+use crate::guards::limits::{check_group_limit, check_instance_limits};
 use crate::model::command::{Change, Deregister, Register, SetStatus};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
@@ -15,7 +15,7 @@ use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey, 
 use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::notice::Verb;
-use crate::model::outcome::{Done, Outcome};
+use crate::model::outcome::{Outcome, Output};
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::{Position, Revision};
@@ -23,12 +23,12 @@ use crate::model::rollout::Exit;
 use crate::model::route::Route;
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
-use crate::model::state::address_index::Addresses;
+use crate::model::state::address_index::AddressIndex;
 use crate::model::text::Reason;
 use crate::model::validation_error::Invalid;
 
 /// The number of instances on each side of a new one that are compared with it.
-const NEIGHBOURS_COMPARED: usize = 8;
+const NEIGHBORS_COMPARED: usize = 8;
 
 /// How many new instances at one address are checked for taking it from earlier registrations.
 ///
@@ -36,28 +36,28 @@ const NEIGHBOURS_COMPARED: usize = 8;
 /// instances have the same process, so the first of them finds all earlier instances that lose the
 /// address. Without a process id, the instance id stands for the process. The first new instance
 /// then misses those with its own id, and the second, which has another id, finds them.
-const TAKERS_PER_ADDRESS_MAX: usize = 2;
+const CLAIMS_PER_ADDRESS_MAX: usize = 2;
 
 impl Registry {
     /// Registers an instance, and `others` with the same attributes.
     pub(crate) fn register(
         &mut self,
         at: Position,
-        asked: &Register,
+        request: &Register,
         others: &[BatchInstance],
-    ) -> Result<Done, Rejection> {
-        self.check_not_overtaken(asked, others)?;
-        let evicted_group = self.check_registration(asked, others)?;
-        let shared_addresses = self.shared_addresses(asked, others)?;
+    ) -> Result<Output, Rejection> {
+        self.check_not_overtaken(request, others)?;
+        let evicted_group = self.check_registration(request, others)?;
+        let shared_addresses = self.shared_addresses(request, others)?;
 
-        for id in iter::once(&asked.instance.id).chain(others.iter().map(|other| &other.id)) {
-            self.record_registration(asked, id);
+        for id in iter::once(&request.instance.id).chain(others.iter().map(|other| &other.id)) {
+            self.record_registration(request, id);
         }
 
-        let (service, addresses) = self.service_or_new(&asked.service);
+        let (service, addresses) = self.service_or_new(&request.service);
         let attributes = service.share(
-            &asked.instance.id,
-            SharedAttributes::new(&asked.instance, asked.ttl),
+            &request.instance.id,
+            SharedAttributes::new(&request.instance, request.ttl),
         );
         if let Some(group) = evicted_group {
             service.remove_group(&group);
@@ -65,24 +65,25 @@ impl Registry {
 
         let mut events = Vec::with_capacity(others.len() + 4);
         let mut instances = Vec::with_capacity(others.len() + 1);
-        let first = BatchInstance::from(asked.instance.clone());
-        let process = (asked.instance.process_id, asked.instance.first_lease);
+        let first = BatchInstance::from(request.instance.clone());
+        let process = (request.instance.process_id, request.instance.first_lease);
         for member in iter::once(first).chain(others.iter().cloned()) {
             let instance = Instance::new(member, process, attributes.clone(), at.revision());
-            let added = insert_instance(service, addresses, instance, asked.at_ms, &mut events);
+            let added = insert_instance(service, addresses, instance, request.at_ms, &mut events);
             instances.push(added);
         }
 
-        settle_route(service, at.revision(), asked, &instances);
+        reconcile_route(service, at.revision(), request, &instances);
         service.revision = at.revision();
         let changed = service.changed();
 
-        let (suspect, trusted) = self.take_addresses(&asked.service, &instances, shared_addresses);
+        let (suspect, trusted) =
+            self.claim_addresses(&request.service, &instances, shared_addresses);
 
         events.push(Event::InstancesChanged(Arc::new(InstanceChange {
             revision: at.revision(),
-            at_ms: asked.at_ms,
-            service: asked.service.clone(),
+            at_ms: request.at_ms,
+            service: request.service.clone(),
             kind: InstanceChangeKind::Registered,
             instances,
         })));
@@ -92,38 +93,38 @@ impl Registry {
         // A SUSPECT instance whose address was taken is removed at once. The removal can announce a
         // service again, but a command creates only one new view of each service.
         if !suspect.is_empty() {
-            events.extend(self.remove_reused(at, asked.at_ms, &suspect));
-            events = announce_once(events);
+            events.extend(self.remove_reused(at, request.at_ms, &suspect));
+            events = dedup_service_events(events);
         }
 
         let outcome = Outcome::Registered {
             revision: at.revision(),
             lease: at.revision(),
         };
-        Ok(Done { outcome, events })
+        Ok(Output { outcome, events })
     }
 
     /// Takes the addresses of new instances from earlier registrations. Returns the suspect leases
     /// and the trusted leases that lose an address.
     ///
-    /// `takers` has a counter for each address at which instances were registered before.
-    fn take_addresses(
+    /// `claim_counts` has a counter for each address at which instances were registered before.
+    fn claim_addresses(
         &mut self,
         service: &ServiceName,
         instances: &[Arc<Instance>],
-        mut takers: BTreeMap<Address, usize>,
+        mut claim_counts: BTreeMap<Address, usize>,
     ) -> (Vec<LeaseKey>, Vec<LeaseKey>) {
         let mut all_suspect = Vec::new();
         let mut all_trusted = Vec::new();
         for instance in instances {
             // Without a counter, no instance was at this address before, so none can lose it.
-            let Some(count) = takers.get_mut(instance.address()) else {
+            let Some(count) = claim_counts.get_mut(instance.address()) else {
                 continue;
             };
 
             *count += 1;
-            if *count <= TAKERS_PER_ADDRESS_MAX {
-                let (suspect, trusted) = self.lose_address_to(service, instance);
+            if *count <= CLAIMS_PER_ADDRESS_MAX {
+                let (suspect, trusted) = self.leases_displaced_by(service, instance);
                 all_suspect.extend(suspect);
                 all_trusted.extend(trusted);
             }
@@ -134,9 +135,9 @@ impl Registry {
     pub(crate) fn set_status(
         &mut self,
         at: Position,
-        asked: &SetStatus,
-    ) -> Result<Done, Rejection> {
-        let key = &asked.lease;
+        request: &SetStatus,
+    ) -> Result<Output, Rejection> {
+        let key = &request.lease;
         let reporter = self.leased_instance(key).ok_or_else(|| Missing::Lease {
             service: key.service.clone(),
             instance: key.instance.clone(),
@@ -146,8 +147,8 @@ impl Registry {
         // A replica that hung may deliver an earlier report late. Such a report must not replace a
         // newer one, so its sequence number decides. The number 0 means that the order is unknown,
         // and then only the status can be compared.
-        let unchanged = match asked.sequence {
-            0 => reporter.declared_status == asked.status,
+        let unchanged = match request.sequence {
+            0 => reporter.declared_status == request.status,
             sequence => sequence <= reporter.status_sequence,
         };
 
@@ -156,11 +157,11 @@ impl Registry {
         if let Some(service) = self.service_mut(&key.service) {
             if !unchanged {
                 events.extend(service.edit(&key.instance, |instance| {
-                    instance.declared_status = asked.status;
-                    instance.note_status(asked.at_ms, Some(&asked.reason));
-                    instance.status_sequence = asked.sequence.max(instance.status_sequence);
+                    instance.declared_status = request.status;
+                    instance.record_status(request.at_ms, Some(&request.reason));
+                    instance.status_sequence = request.sequence.max(instance.status_sequence);
                 }));
-                create_route(service, at.revision(), &key.instance, asked.at_ms);
+                create_route(service, at.revision(), &key.instance, request.at_ms);
                 service.revision = at.revision();
                 events.extend(service.changed());
             }
@@ -168,35 +169,35 @@ impl Registry {
         }
 
         let outcome = Outcome::StatusSet { revision };
-        Ok(Done { outcome, events })
+        Ok(Output { outcome, events })
     }
 
-    pub(crate) fn deregister(&mut self, at: Position, asked: &Deregister) -> Done {
-        let key = &asked.lease;
+    pub(crate) fn deregister(&mut self, at: Position, request: &Deregister) -> Output {
+        let key = &request.lease;
         if self.leased_instance(key).is_none() {
             let service = self.service(&key.service);
-            return Done::without_events(Outcome::Deregistered {
+            return Output::without_events(Outcome::Deregistered {
                 revision: service.map_or(at.revision(), Service::revision),
                 existed: false,
             });
         }
 
         // An exit code means that the program has ended by itself, which a rollout counts.
-        if asked.exit_code.is_some() {
+        if request.exit_code.is_some() {
             let exit = Exit {
-                at_ms: asked.at_ms,
-                code: asked.exit_code,
+                at_ms: request.at_ms,
+                code: request.exit_code,
             };
             self.record_restart(&key.service, &key.instance, exit);
         }
 
-        let kind = InstanceChangeKind::Deregistered(asked.identity.clone());
-        Done {
+        let kind = InstanceChangeKind::Deregistered(request.identity.clone());
+        Output {
             outcome: Outcome::Deregistered {
                 revision: at.revision(),
                 existed: true,
             },
-            events: self.remove(at, asked.at_ms, kind, &key.service, &[&key.instance]),
+            events: self.remove(at, request.at_ms, kind, &key.service, &[&key.instance]),
         }
     }
 
@@ -267,8 +268,8 @@ impl Registry {
         for id in iter::once(&request.instance.id).chain(others.iter().map(|other| &other.id)) {
             let current = service.and_then(|service| service.instance(id));
             if current.map_or(self.newest_ended_lease, |instance| instance.lease) > started {
-                let what = format!("register instance {id} of {}", request.service);
-                return Err(Rejection::Overtaken { what });
+                let description = format!("register instance {id} of {}", request.service);
+                return Err(Rejection::Overtaken { description });
             }
         }
         Ok(())
@@ -278,26 +279,26 @@ impl Registry {
     /// room for another one.
     fn check_registration(
         &self,
-        asked: &Register,
+        request: &Register,
         others: &[BatchInstance],
     ) -> Result<Option<GroupName>, Rejection> {
-        let spec = &asked.instance;
+        let spec = &request.instance;
         let mut statuses = iter::once(spec.status).chain(others.iter().map(|other| other.status));
         if statuses.any(|status| status == DeclaredStatus::Draining) {
             return Err(Invalid::new("status", "DRAINING", "must be READY or STARTING").into());
         }
 
         let mut ids = BTreeSet::from([&spec.id]);
-        if let Some(repeated) = others.iter().find(|other| !ids.insert(&other.id)) {
-            return Err(Invalid::new("others.id", &repeated.id, "must occur only once").into());
+        if let Some(duplicate) = others.iter().find(|other| !ids.insert(&other.id)) {
+            return Err(Invalid::new("others.id", &duplicate.id, "must occur only once").into());
         }
 
         if spec.group.is_remote() {
             return Err(Rejection::GroupRemote(spec.group.clone()));
         }
 
-        let Some(service) = self.service(&asked.service) else {
-            self.check_room_for_service()?;
+        let Some(service) = self.service(&request.service) else {
+            self.check_service_limit()?;
             return Ok(None);
         };
 
@@ -305,35 +306,35 @@ impl Registry {
         let mut registered = ids.iter().filter_map(|id| service.instance(id));
         if let Some(synced) = registered.find(|instance| instance.origin().is_some()) {
             return Err(Rejection::IdTaken {
-                service: asked.service.clone(),
+                service: request.service.clone(),
                 instance: synced.id().clone(),
             });
         }
 
-        check_room(service, &ids, &spec.metadata)?;
+        check_instance_limits(service, &ids, &spec.metadata)?;
         if service
             .group(&spec.group)
             .is_some_and(|group| group.retiring)
         {
             return Err(Rejection::GroupRetiring {
-                service: asked.service.clone(),
+                service: request.service.clone(),
                 group: spec.group.clone(),
             });
         }
-        room_for_group(service, &spec.group)
+        check_group_limit(service, &spec.group)
     }
 
     /// Returns the addresses of a registration at which instances are registered already, each with
-    /// a counter of 0 for [`Self::take_addresses`].
+    /// a counter of 0 for [`Self::claim_addresses`].
     ///
     /// Limits the number of instances of the service at each address, because all of them lose it
     /// to the next process that registers there.
     fn shared_addresses(
         &self,
-        asked: &Register,
+        request: &Register,
         others: &[BatchInstance],
     ) -> Result<BTreeMap<Address, usize>, Rejection> {
-        let first = (&asked.instance.address, &asked.instance.id);
+        let first = (&request.instance.address, &request.instance.id);
         let others = others.iter().map(|other| (&other.address, &other.id));
         let mut new_instances: Vec<(&Address, &InstanceId)> =
             iter::once(first).chain(others).collect();
@@ -346,22 +347,22 @@ impl Registry {
             if self.addresses().contains(address) {
                 // An instance whose id registers here again is replaced, so it must not count
                 // twice.
-                let stays = |(service, instance): &(&ServiceName, &Arc<Instance>)| {
-                    **service == asked.service
+                let remains = |(service, instance): &(&ServiceName, &Arc<Instance>)| {
+                    **service == request.service
                         && at_address.binary_search(&(address, instance.id())).is_err()
                 };
                 let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
-                count += registered.filter(stays).count();
+                count += registered.filter(remains).count();
                 shared.insert(address.clone(), 0);
             }
 
             if count > INSTANCES_PER_ADDRESS_MAX {
                 return Err(Rejection::Full {
-                    what: format!(
+                    description: format!(
                         "the number of instances of service {} at {address}",
-                        asked.service
+                        request.service
                     ),
-                    bound: INSTANCES_PER_ADDRESS_MAX as u64,
+                    limit: INSTANCES_PER_ADDRESS_MAX as u64,
                     remedy: "register each process once, with its own address".to_owned(),
                     verb: None,
                 });
@@ -370,13 +371,13 @@ impl Registry {
         Ok(shared)
     }
 
-    pub(super) fn check_room_for_service(&self) -> Result<(), Rejection> {
+    pub(super) fn check_service_limit(&self) -> Result<(), Rejection> {
         if self.services().len() < SERVICES_MAX {
             return Ok(());
         }
         Err(Rejection::Full {
-            what: "the number of services".to_owned(),
-            bound: SERVICES_MAX as u64,
+            description: "the number of services".to_owned(),
+            limit: SERVICES_MAX as u64,
             remedy: "forget services that are not used any more".to_owned(),
             verb: Some(Verb::ForgetUnused),
         })
@@ -384,26 +385,26 @@ impl Registry {
 }
 
 /// Recovers the route that a registration reports, or creates the first route of the service.
-fn settle_route(
+fn reconcile_route(
     service: &mut Service,
     at: Revision,
-    asked: &Register,
+    request: &Register,
     instances: &[Arc<Instance>],
 ) {
-    let known = asked.known_route.as_deref();
+    let known = request.known_route.as_deref();
     let older_guess = known.and_then(|known| service.older_guess(known));
 
     match older_guess.as_ref().or(known) {
-        Some(known) if takes_effect(service, asked.at_ms, known) => {
-            let reporter = &asked.instance.registered_by;
-            recover(service, at, asked.at_ms, known, reporter);
+        Some(known) if should_recover(service, request.at_ms, known) => {
+            let reporter = &request.instance.registered_by;
+            recover(service, at, request.at_ms, known, reporter);
         }
         _ if service.route.is_none() => {
             for instance in instances {
-                create_route(service, at, instance.id(), asked.at_ms);
+                create_route(service, at, instance.id(), request.at_ms);
             }
         }
-        Some(known) => service.remember_report(known),
+        Some(known) => service.record_report(known),
         None => {}
     }
 }
@@ -411,7 +412,7 @@ fn settle_route(
 /// Adds an instance. Replaces an instance with the same id.
 fn insert_instance(
     service: &mut Service,
-    addresses: &mut Addresses,
+    addresses: &mut AddressIndex,
     mut instance: Instance,
     at_ms: u64,
     events: &mut Vec<Event>,
@@ -435,7 +436,7 @@ fn insert_instance(
         }
     }
 
-    instance.note_status(at_ms, None);
+    instance.record_status(at_ms, None);
     service.inherit_drain(&mut instance, at_ms);
     events.push(Event::LeaseGranted {
         key: instance.lease_key(&service.name),
@@ -473,7 +474,7 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
     }
 
     let new = NewRoute {
-        route: Arc::new(Route::whole(
+        route: Arc::new(Route::single(
             instance.group().clone(),
             RoutePolicy::default(),
         )),
@@ -495,8 +496,8 @@ impl Service {
         let position = self
             .instances
             .partition_point(|instance| instance.id() < id);
-        let start = position.saturating_sub(NEIGHBOURS_COMPARED);
-        let end = self.instances.len().min(position + NEIGHBOURS_COMPARED);
+        let start = position.saturating_sub(NEIGHBORS_COMPARED);
+        let end = self.instances.len().min(position + NEIGHBORS_COMPARED);
         Attributes::sharing(attributes, &self.instances[start..end])
     }
 }

@@ -30,12 +30,12 @@ use crate::model::text::Identity;
 
 /// How long after the first registration of a service a reported route can replace the first one.
 /// All instances of a lost cluster register again as soon as they reach the new one.
-const REPORTS_WITHIN_MS: u64 = 10 * 60 * 1_000;
+const RECOVERY_WINDOW_MS: u64 = 10 * 60 * 1_000;
 
 /// Whether a reported route becomes the route of the service. It does if the service has no route,
 /// a route from a later first registration, or a route from an older report of the same cluster.
 /// `at_ms` is the time of the report.
-pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
+pub(crate) fn should_recover(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
     let only_change = match service.history.len() {
         1 => service.history.back(),
         _ => None,
@@ -43,7 +43,7 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
 
     // Reports count only for a short time. The clocks of two replicas may differ, so a report can
     // seem older than the change, and the difference is taken in both directions.
-    if only_change.is_some_and(|first| at_ms.abs_diff(first.at_ms) > REPORTS_WITHIN_MS) {
+    if only_change.is_some_and(|first| at_ms.abs_diff(first.at_ms) > RECOVERY_WINDOW_MS) {
         return false;
     }
     // A report replaces neither a route that an operator has confirmed nor one from a snapshot.
@@ -61,7 +61,7 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
 /// Whether a reported route wins against the route that the change `first` has set.
 fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
     match first.kind {
-        ChangeKind::Created => known.told_at_ms <= first.at_ms,
+        ChangeKind::Created => known.received_at_ms <= first.at_ms,
         ChangeKind::Recovered {
             cluster,
             revision,
@@ -184,7 +184,7 @@ fn clear_route(service: &mut Service) {
 pub(crate) fn was_recovered_from(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
     service.history.back().is_some_and(|newest| {
         matches!(newest.kind, ChangeKind::Recovered { cluster, .. } if cluster == known.cluster)
-            && at_ms.abs_diff(newest.at_ms) <= REPORTS_WITHIN_MS
+            && at_ms.abs_diff(newest.at_ms) <= RECOVERY_WINDOW_MS
     })
 }
 
@@ -192,11 +192,11 @@ impl KnownRoute {
     /// The route for an instance that cannot report one: its own group gets all calls. Of several
     /// guesses, the guess of the oldest process wins. `since_ms` is the start of the process.
     pub fn guess(group: GroupName, since_ms: u64) -> KnownRoute {
-        let route = Route::whole(group, RoutePolicy::default());
+        let route = Route::single(group, RoutePolicy::default());
         KnownRoute {
             cluster: 0,
             revision: Revision(0),
-            told_at_ms: since_ms,
+            received_at_ms: since_ms,
             weights: route.weights,
             policy: route.policy,
             first_registration_at_ms: Some(since_ms),
@@ -294,7 +294,7 @@ impl Service {
             self.known_route = Some(Arc::new(KnownRoute {
                 cluster: 0,
                 revision: self.route_revision,
-                told_at_ms: 0,
+                received_at_ms: 0,
                 weights: route.weights.clone(),
                 policy: route.policy,
                 first_registration_at_ms: None,
@@ -308,7 +308,7 @@ impl Service {
     }
 
     /// Stores a reported route if it is newer than the newest known one.
-    pub(crate) fn remember_report(&mut self, reported: &KnownRoute) {
+    pub(crate) fn record_report(&mut self, reported: &KnownRoute) {
         if let Some(newest) = &mut self.known_route
             && newest.revision < reported.revision
         {

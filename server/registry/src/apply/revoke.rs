@@ -7,8 +7,8 @@ use crate::model::instance::{Instance, LeaseKey};
 use crate::model::limits::REVOKED_MAX;
 use crate::model::name::InstanceId;
 use crate::model::notice::Verb;
-use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
+use crate::model::outcome::Output;
 use crate::model::rejection::Rejection;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
@@ -18,9 +18,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Registry {
-    pub(crate) fn revoke(&mut self, at: Position, asked: &Revoke) -> Result<Done, Rejection> {
-        let verb = if asked.restore { "restore" } else { "revoke" };
-        let what = match asked.identities.as_slice() {
+    pub(crate) fn revoke(&mut self, at: Position, request: &Revoke) -> Result<Output, Rejection> {
+        let verb = if request.restore { "restore" } else { "revoke" };
+        let description = match request.identities.as_slice() {
             [identity] => format!("{verb} {identity}"),
             identities @ [first, .., last] => {
                 format!("{verb} {} identities, {first} to {last}", identities.len())
@@ -30,21 +30,21 @@ impl Registry {
 
         let subject = Subject {
             service: None,
-            names: asked.identities.iter().map(ToString::to_string).collect(),
-            revokes: !asked.restore,
+            names: request.identities.iter().map(ToString::to_string).collect(),
+            revokes: !request.restore,
         };
 
-        self.change_cluster_once(&asked.change, what, subject, |registry| {
-            registry.set_revoked(at, asked)
+        self.change_cluster_once(&request.change, description, subject, |registry| {
+            registry.set_revoked(at, request)
         })
     }
 
-    fn set_revoked(&mut self, at: Position, asked: &Revoke) -> Result<Done, Rejection> {
+    fn set_revoked(&mut self, at: Position, request: &Revoke) -> Result<Output, Rejection> {
         let Revoke {
             identities,
             restore,
             change,
-        } = asked;
+        } = request;
 
         // A revocation affects only identities that are not revoked, and a restore only revoked
         // ones.
@@ -79,7 +79,7 @@ impl Registry {
             events.extend(self.remove(at, change.at_ms, kind, &leases[0].service, &ids));
         }
 
-        Ok(Done {
+        Ok(Output {
             outcome: Outcome::Revoked { changed, removed },
             events,
         })
@@ -118,8 +118,9 @@ impl Registry {
             for leases in removed.chunk_by(|a, b| a.service == b.service) {
                 let ids: BTreeSet<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
                 if let Some(service) = self.service(&leases[0].service) {
-                    let what = "the instances of this identity";
-                    service.check_ready_without(what, |instance| ids.contains(instance.id()))?;
+                    let description = "the instances of this identity";
+                    service
+                        .check_ready_without(description, |instance| ids.contains(instance.id()))?;
                 }
             }
         }
@@ -130,18 +131,18 @@ impl Registry {
             return Ok(Vec::new());
         }
 
-        let is_by_revoked = |(_, change): &(&Identity, &Arc<ClusterChange>)| {
+        let has_revoked_author = |(_, change): &(&Identity, &Arc<ClusterChange>)| {
             let author = &change.author.identity;
             self.check_identity(author).is_err()
                 || identities.iter().any(|identity| has_name(author, identity))
         };
-        let mut replaced: Vec<_> = revoked.iter().filter(is_by_revoked).collect();
+        let mut replaced: Vec<_> = revoked.iter().filter(has_revoked_author).collect();
         replaced.sort_by_key(|(_, change)| Reverse(change.revision));
         replaced.truncate(excess);
         if replaced.len() < excess {
             return Err(Rejection::Full {
-                what: "the number of revoked identities".to_owned(),
-                bound: REVOKED_MAX as u64,
+                description: "the number of revoked identities".to_owned(),
+                limit: REVOKED_MAX as u64,
                 remedy: "restore those whose certificates have expired".to_owned(),
                 verb: Some(Verb::RestoreIdentity),
             });
@@ -155,7 +156,7 @@ impl Registry {
 
     /// The instances that these identities registered, ordered by service.
     fn registered_by(&self, identities: &BTreeSet<&Identity>) -> Vec<LeaseKey> {
-        let is_theirs = |instance: &&Arc<Instance>| {
+        let is_owned = |instance: &&Arc<Instance>| {
             let owner = instance.registered_by();
             identities.iter().any(|identity| has_name(owner, identity))
         };
@@ -164,7 +165,7 @@ impl Registry {
             .flat_map(|service| {
                 service
                     .instances()
-                    .filter(is_theirs)
+                    .filter(is_owned)
                     .map(|instance| instance.lease_key(service.name()))
             })
             .collect()

@@ -1,14 +1,14 @@
 //! Plans a rollback: finds the earlier route to restore. It changes nothing.
 
+mod full_route;
 mod weights;
-mod whole_route;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::weights::without;
-use self::whole_route::{at_revision, before_last_change};
-use crate::apply::shift::{Planned, unknown_group};
+use self::full_route::{at_revision, before_last_change};
+use self::weights::route_without;
+use crate::apply::shift::{RoutePlan, unknown_group};
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{RollbackTarget, Undo};
 use crate::model::destination::Level;
@@ -16,7 +16,7 @@ use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Notice, Verb};
-use crate::model::rejection::{NoWayBack, Rejection, TooFewReady};
+use crate::model::rejection::{Rejection, RollbackBlocked, TooFewReady};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, shares};
 use crate::model::service::{NewRoute, Service};
@@ -26,7 +26,7 @@ use crate::model::state::Registry;
 const CHOICES_MAX: usize = 10;
 
 /// The route after a rollback.
-struct Earlier {
+struct RestoredRoute {
     route: Arc<Route>,
     /// The change that first created the route. `None` if the weights are new.
     origin: Option<Revision>,
@@ -41,7 +41,10 @@ impl Registry {
     /// The value for each group names another group that would be too small for its calls after
     /// the rollback, if there is one. As in a rollout, three quarters of the needed capacity are
     /// enough.
-    pub fn revocable_groups(&self, name: &ServiceName) -> BTreeMap<GroupName, Option<TooFewReady>> {
+    pub fn rollback_candidates(
+        &self,
+        name: &ServiceName,
+    ) -> BTreeMap<GroupName, Option<TooFewReady>> {
         let mut revocable = BTreeMap::new();
         let Ok((service, current)) = self.current(name, None) else {
             return revocable;
@@ -53,12 +56,13 @@ impl Registry {
         let tallies = service.tally();
         let guard = CapacityGuard::new(service, current, &tallies);
         for group in service.groups() {
-            let asked = RollbackTarget {
+            let request = RollbackTarget {
                 service: name.clone(),
                 undo: Undo::Group(Some(group.name.clone())),
                 expected: None,
             };
-            let Ok(Planned { new: Some(new), .. }) = plan(service, current, &asked, false) else {
+            let Ok(RoutePlan { new: Some(new), .. }) = plan(service, current, &request, false)
+            else {
                 continue;
             };
 
@@ -74,7 +78,7 @@ impl Registry {
                 .iter()
                 .filter(|(gaining, weight)| *weight > current.weights.get(gaining))
                 .filter_map(|(gaining, weight)| guard.shortage(gaining, weight, None, false))
-                .find(|shortage| !shortage.has_three_quarters());
+                .find(|shortage| !shortage.is_within_tolerance());
             revocable.insert(group.name.clone(), too_small);
         }
         revocable
@@ -85,9 +89,9 @@ impl Registry {
 pub(crate) fn plan(
     service: &Service,
     current: &Route,
-    asked: &RollbackTarget,
+    request: &RollbackTarget,
     force: bool,
-) -> Result<Planned, Rejection> {
+) -> Result<RoutePlan, Rejection> {
     let tallies = service.tally();
     let guard = CapacityGuard::new(service, current, &tallies);
     let shortages = |route: &Route, min_ready| {
@@ -101,19 +105,19 @@ pub(crate) fn plan(
 
     let mut rolled_back = Vec::new();
     let mut named_group = None;
-    let mut earlier = match &asked.undo {
+    let mut earlier = match &request.undo {
         Undo::Group(group) => {
-            rolled_back = to_take_back(service, group.as_ref());
+            rolled_back = groups_to_roll_back(service, group.as_ref());
             named_group = group.as_ref();
             if named_group.is_none() {
                 check_no_newer_rule(service, current, &rolled_back)?;
             }
 
-            let has_rules = named_group.is_some_and(|name| current.rules.names(name));
+            let has_rules = named_group.is_some_and(|name| current.rules.targets(name));
             match already_undone(service, current, named_group) {
                 None => without_group(service, current, named_group, force)?,
                 Some(notice) if rolled_back.is_empty() && !has_rules => {
-                    return Ok(Planned {
+                    return Ok(RoutePlan {
                         new: None,
                         rolled_back,
                         warnings: [vec![notice], shortages(current, Some(1))].concat(),
@@ -130,7 +134,7 @@ pub(crate) fn plan(
     let route = earlier.route;
     // Without `force`, the new weights must not leave the calls without any instance.
     let is_failover = fails_over(service, &route, &rolled_back);
-    let has_destination = takes_requests(&route, &tallies) || is_failover;
+    let has_destination = has_usable_instance(&route, &tallies) || is_failover;
     if !force && route.weights != current.weights && !has_destination {
         return Err(none_ready(service, current, &route));
     }
@@ -139,7 +143,7 @@ pub(crate) fn plan(
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
     // If callers have instances to use but none is READY, all of those are SUSPECT.
-    if takes_requests(&route, &tallies)
+    if has_usable_instance(&route, &tallies)
         && check_ready(service, current, &route, &rolled_back).is_err()
     {
         earlier.warnings.push(suspect_warning(service, &route));
@@ -149,9 +153,9 @@ pub(crate) fn plan(
     }
 
     // A group that is taken back also loses its rules, which would still send calls to it.
-    let stays = |name: &GroupName| Some(name) != named_group && !rolled_back.contains(name);
-    let route = Arc::new(route.keep_rules(stays));
-    Ok(Planned {
+    let should_keep = |name: &GroupName| Some(name) != named_group && !rolled_back.contains(name);
+    let route = Arc::new(route.keep_rules(should_keep));
+    Ok(RoutePlan {
         new: Some(NewRoute {
             route,
             kind: ChangeKind::Rollback,
@@ -190,7 +194,7 @@ fn failover_warning(service: &Service, route: &Route) -> Notice {
 /// A dark group is marked although it has no weight: a deploy script may be about to raise it. A
 /// standby group is not marked. An operator may name it by mistake as the release to return to, and
 /// it must stay available for that.
-fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
+fn groups_to_roll_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
     // Without a group, the rollback means the groups of the last raise, unless that was a return.
     let last_raise = match group {
         Some(_) => None,
@@ -214,7 +218,7 @@ fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> 
 }
 
 /// The current route, for the rollback of groups that have no weight.
-fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Earlier {
+fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> RestoredRoute {
     let mut warnings = Vec::new();
     if !groups.is_empty() {
         let text = format!(
@@ -224,7 +228,7 @@ fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Ear
         warnings.push(Notice::from(text));
     }
 
-    Earlier {
+    RestoredRoute {
         route: Arc::new(current.clone()),
         origin: service.origin(),
         warnings,
@@ -236,15 +240,15 @@ fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Ear
 fn check_no_newer_rule(
     service: &Service,
     current: &Route,
-    taken: &[GroupName],
+    excluded: &[GroupName],
 ) -> Result<(), Rejection> {
     let last = service.last_raise.as_ref();
     let has_newer_rule = |name: &&GroupName| {
         // A rule is older than the last raise if the route of that raise had it already.
         let had_rule_at_raise = last
-            .is_some_and(|last| last.undone_by.is_none() && last.change.after.rules.names(name));
+            .is_some_and(|last| last.undone_by.is_none() && last.change.after.rules.targets(name));
         service.group_state(name) == Some(GroupState::Dark)
-            && !taken.contains(name)
+            && !excluded.contains(name)
             && !had_rule_at_raise
     };
     let Some(group) = current.rules.groups().find(has_newer_rule) else {
@@ -258,13 +262,13 @@ fn check_no_newer_rule(
             .service(name)
             .target(group),
     ];
-    choices.extend(rollbacks(service, current, false));
+    choices.extend(rollback_choices(service, current, false));
 
-    let why = NoWayBack::NewerRule {
+    let cause = RollbackBlocked::NewerRule {
         service: name.clone(),
         group: group.clone(),
     };
-    Err(Rejection::NoWayBack { why, choices })
+    Err(Rejection::RollbackBlocked { cause, choices })
 }
 
 /// The warning that the group to take back has no traffic, and since when.
@@ -294,19 +298,19 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
     // have weight now are then the good releases, so their rollback is not suggested.
     let mut next_steps = match state {
         Some(GroupState::RolledBack) => Vec::new(),
-        _ => rollbacks(service, current, false),
+        _ => rollback_choices(service, current, false),
     };
 
     if next_steps.is_empty() {
         next_steps.push(NextStep::new("To list the earlier routes", Verb::History).service(name));
     }
 
-    let stays = match state {
+    let standby_note = match state {
         Some(GroupState::Standby) => ", and it stays a standby group",
         _ => "",
     };
     let text = format!(
-        "nothing to change: no calls of {name} go to {groups}{since}{stays}. The route is {}",
+        "nothing to change: no calls of {name} go to {groups}{since}{standby_note}. The route is {}",
         shares(&current.weights)
     );
     Some(Notice { text, next_steps })
@@ -343,20 +347,20 @@ fn without_group(
     current: &Route,
     group: Option<&GroupName>,
     force: bool,
-) -> Result<Earlier, Rejection> {
-    let refuse = |why| Err(no_way_back(service, current, why));
+) -> Result<RestoredRoute, Rejection> {
+    let reject = |cause| Err(rollback_blocked(service, current, cause));
     let name = || service.name().clone();
 
-    let (raise, taken): (_, Vec<&GroupName>) = match (group, &service.last_raise) {
+    let (raise, excluded): (_, Vec<&GroupName>) = match (group, &service.last_raise) {
         (Some(group), _) => {
             let known = service
                 .group(group)
                 .ok_or_else(|| unknown_group(service, group))?;
             (known.raise.as_deref(), vec![group])
         }
-        (None, None) => return refuse(NoWayBack::FirstRoute(name())),
+        (None, None) => return reject(RollbackBlocked::FirstRoute(name())),
         (None, Some(last)) if last.is_return => {
-            return refuse(NoWayBack::Returned {
+            return reject(RollbackBlocked::Returned {
                 service: name(),
                 groups: last.change.raised().cloned().collect(),
                 change: last.change.to_string(),
@@ -365,29 +369,29 @@ fn without_group(
         (None, Some(last)) => (Some(&*last.change), last.change.raised().collect()),
     };
 
-    without(service, current, raise, &taken, force).or_else(refuse)
+    route_without(service, current, raise, &excluded, force).or_else(reject)
 }
 
 // === what to do instead ===
 
 /// The refusal of a rollback, with the commands that an operator may use instead.
-fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection {
-    let mut choices = match why {
-        NoWayBack::NewerRelease { .. } | NoWayBack::NoneReady { .. } => Vec::new(),
+fn rollback_blocked(service: &Service, current: &Route, cause: RollbackBlocked) -> Rejection {
+    let mut choices = match cause {
+        RollbackBlocked::NewerRelease { .. } | RollbackBlocked::NoneReady { .. } => Vec::new(),
         // After a return, the older release may be the bad one too. So the choices include forced
         // rollbacks, which give calls to the newer release.
-        NoWayBack::Returned { .. } => rollbacks(service, current, true),
-        _ => rollbacks(service, current, false),
+        RollbackBlocked::Returned { .. } => rollback_choices(service, current, true),
+        _ => rollback_choices(service, current, false),
     };
     if choices.is_empty() {
-        choices = switches(service, current);
+        choices = switch_choices(service, current);
     }
-    Rejection::NoWayBack { why, choices }
+    Rejection::RollbackBlocked { cause, choices }
 }
 
 /// The commands that give all calls to a ready group. A group that has weight or was taken back may
 /// be the bad release, so it is left out.
-fn switches(service: &Service, current: &Route) -> Vec<NextStep> {
+fn switch_choices(service: &Service, current: &Route) -> Vec<NextStep> {
     let tallies = service.tally();
     let is_choice = |group: &&Group| {
         !group.retiring
@@ -412,11 +416,11 @@ fn switches(service: &Service, current: &Route) -> Vec<NextStep> {
 
 /// The commands that take one group back, each with the resulting weights. With `may_force`, also
 /// those that give a newer release more calls.
-fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextStep> {
+fn rollback_choices(service: &Service, current: &Route, may_force: bool) -> Vec<NextStep> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
         let raise = service.group(name)?.raise.as_deref();
-        let plan = |force| without(service, current, raise, &[name], force).ok();
+        let plan = |force| route_without(service, current, raise, &[name], force).ok();
         let route = plan(may_force)?.route;
         let verb = match plan(false) {
             Some(_) => Verb::Rollback,
@@ -438,7 +442,7 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextSte
         let step = NextStep::new(purpose, verb)
             .service(service.name())
             .target(name);
-        takes_requests(&route, &tallies).then_some(step)
+        has_usable_instance(&route, &tallies).then_some(step)
     };
 
     let weighted = current.weights.iter().map(|(name, _)| name);
@@ -447,7 +451,7 @@ fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<NextSte
 
 /// Whether a group with weight has an instance that callers use. That includes SUSPECT ones: in an
 /// outage, live instances often fail to reach the registry for some seconds.
-fn takes_requests(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+fn has_usable_instance(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
     route
         .weights
         .iter()
@@ -482,11 +486,11 @@ pub(crate) fn check_ready(
 }
 
 fn none_ready(service: &Service, current: &Route, new: &Route) -> Rejection {
-    let why = NoWayBack::NoneReady {
+    let cause = RollbackBlocked::NoneReady {
         service: service.name().clone(),
         groups: groups(new),
     };
-    no_way_back(service, current, why)
+    rollback_blocked(service, current, cause)
 }
 
 /// The groups that have weight in a route.

@@ -2,24 +2,24 @@
 
 mod bake;
 mod canary_in_view;
-mod leader_move;
 mod notifications;
 mod other_changes;
 mod restarts;
 mod start;
-mod steer;
+mod transition;
+mod update;
 
 use std::sync::Arc;
 
-use crate::apply::shift::Planned;
+use crate::apply::shift::RoutePlan;
 use crate::apply::{rollback, shift};
 use crate::model::command::{Change, RollbackTarget, ServiceShift, Share, Target, Undo};
 use crate::model::event::Event;
 use crate::model::history::ChangeKind;
 use crate::model::name::ServiceName;
-use crate::model::outcome::{Done, Outcome, Routed};
+use crate::model::outcome::{Outcome, Output, RouteUpdate};
 use crate::model::policy::FallbackPolicy;
-use crate::model::rejection::{Rejection, RolloutRefusal};
+use crate::model::rejection::{Rejection, RolloutRejection};
 use crate::model::revision::Position;
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::route::{BasisPoints, WHOLE};
@@ -46,7 +46,7 @@ impl Registry {
         // A canary can have more calls than its first step gives it. The controls then gain weight
         // in that step, and the plan of the weights is refused if they are too small for it.
         self.check_weights(rollout, step)
-            .map_err(|refusal| Finding::new(Cause::ControlTooSmall, refusal.to_string()))
+            .map_err(|rejection| Finding::new(Cause::ControlTooSmall, rejection.to_string()))
     }
 
     /// Plans the weights of a step as the move does. If a check allowed more than the move, the
@@ -80,22 +80,24 @@ impl Registry {
     /// # Errors
     /// There is no step to go back to, or a control has too little ready capacity for that step.
     pub fn check_step_back(&self, rollout: &Rollout) -> Result<u32, Rejection> {
-        if !rollout.is_judged() {
-            return Err(RolloutRefusal::Changed.into());
+        if !rollout.is_under_analysis() {
+            return Err(RolloutRejection::Changed.into());
         }
 
-        if rollout.has_all_traffic() && !self.keeps_controls(rollout) {
-            return Err(RolloutRefusal::ControlUnavailable.into());
+        if rollout.has_all_traffic() && !self.has_controls_available(rollout) {
+            return Err(RolloutRejection::ControlUnavailable.into());
         }
 
-        let step = rollout.step_back_target().ok_or(RolloutRefusal::Changed)?;
+        let step = rollout
+            .step_back_target()
+            .ok_or(RolloutRejection::Changed)?;
         self.check_weights(rollout, step)?;
         Ok(step)
     }
 
     /// Whether the controls of a rollout that is done may get calls again: they have instances, the
     /// policy allows a fallback, and no newer rollout has started.
-    pub fn keeps_controls(&self, rollout: &Rollout) -> bool {
+    pub fn has_controls_available(&self, rollout: &Rollout) -> bool {
         rollout.canaries.iter().all(|canary| {
             let Ok((service, route)) = self.current(&canary.service, None) else {
                 return false;
@@ -106,7 +108,7 @@ impl Registry {
                     .group(name)
                     .is_some_and(|group| group.instances > 0 && !group.retiring)
             };
-            let newest = self.rollouts.of_service(&canary.service).next();
+            let newest = self.rollouts.for_service(&canary.service).next();
             canary.controls.iter().all(runs)
                 && route.policy.fallback != FallbackPolicy::None
                 && newest.is_some_and(|newest| newest.id == rollout.id)
@@ -120,7 +122,7 @@ impl Registry {
         rollout: &mut Rollout,
         step: u32,
         change: &Change,
-    ) -> Result<Done<Routed>, Rejection> {
+    ) -> Result<Output<RouteUpdate>, Rejection> {
         let share = rollout.plan.share(step);
         let plans = rollout
             .canaries
@@ -137,7 +139,7 @@ impl Registry {
             }
         }
 
-        let done = self.commit_plans(at, rollout, plans, change);
+        let output = self.commit_plans(at, rollout, plans, change);
 
         rollout.resumed_from = Cause::None;
         rollout.stepped_back_from = match rollout.position() {
@@ -155,7 +157,7 @@ impl Registry {
             rollout.step = Some(step);
             rollout.step_started_at_ms = change.at_ms;
         }
-        Ok(done)
+        Ok(output)
     }
 
     /// Takes all calls from all canaries, or changes nothing.
@@ -165,16 +167,16 @@ impl Registry {
         rollout: &mut Rollout,
         finding: Finding,
         change: &Change,
-    ) -> Result<Done<Routed>, Rejection> {
+    ) -> Result<Output<RouteUpdate>, Rejection> {
         let plans = rollout
             .canaries
             .iter()
             .map(|canary| self.plan_roll_back(canary, change.force))
             .collect::<Result<_, _>>()?;
 
-        let done = self.commit_plans(at, rollout, plans, change);
+        let output = self.commit_plans(at, rollout, plans, change);
         rollout.enter(State::RolledBack, finding, change);
-        Ok(done)
+        Ok(output)
     }
 
     /// Changes the state but not the weights. The history of each service gets an entry.
@@ -185,32 +187,32 @@ impl Registry {
         state: State,
         finding: Finding,
         change: &Change,
-    ) -> Done<Routed> {
-        let mut done = self.no_change(at);
+    ) -> Output<RouteUpdate> {
+        let mut output = self.no_change(at);
         if state == rollout.state {
             rollout.finding = finding;
         } else {
             rollout.enter(state, finding, change);
-            done.events = self.note_state(at, rollout, change);
+            output.events = self.record_state(at, rollout, change);
         }
-        done
+        output
     }
 
     /// Adds the state of a rollout to the history of each of its services.
-    fn note_state(&mut self, at: Position, rollout: &Rollout, change: &Change) -> Vec<Event> {
+    fn record_state(&mut self, at: Position, rollout: &Rollout, change: &Change) -> Vec<Event> {
         let note = |canary: &Canary| {
             let service = self.service_mut(&canary.service)?;
             let subject = format!("{} {}", canary.group, rollout.state);
-            service.note(at.revision(), ChangeKind::Rollout, subject, change)
+            service.record_change(at.revision(), ChangeKind::Rollout, subject, change)
         };
         let notes = rollout.canaries.iter().filter_map(note);
         notes.map(Event::RouteChanged).collect()
     }
 
     /// Stores a changed rollout, and returns it as the outcome.
-    fn finish(&mut self, at: Position, rollout: Rollout, done: Done<Routed>) -> Done {
+    fn finish(&mut self, at: Position, rollout: Rollout, output: Output<RouteUpdate>) -> Output {
         let rollout = self.store(at, rollout);
-        done.map(|routed| Outcome::Rollout {
+        output.map(|routed| Outcome::Rollout {
             rollout,
             joined: false,
             routed,
@@ -244,7 +246,7 @@ impl Registry {
         canary: &Canary,
         share: u32,
         change: &Change,
-    ) -> Result<Planned, Rejection> {
+    ) -> Result<RoutePlan, Rejection> {
         let (service, current) = self.current(&canary.service, None)?;
         let group = canary.group.clone();
         let target = match share {
@@ -256,7 +258,7 @@ impl Registry {
                 let share = BasisPoints::new(share)?;
                 let weights = earlier
                     .and_then(|earlier| earlier.route.weights.with_share(&group, share))
-                    .ok_or(RolloutRefusal::Changed)?;
+                    .ok_or(RolloutRejection::Changed)?;
                 Target::Weights(weights)
             }
             _ => {
@@ -269,7 +271,7 @@ impl Registry {
             }
         };
 
-        let asked = ServiceShift {
+        let request = ServiceShift {
             service: canary.service.clone(),
             target,
             expected: None,
@@ -285,29 +287,29 @@ impl Registry {
             retry: true,
             ..change.clone()
         };
-        let mut planned = shift::plan(service, current, &asked, &change)?;
+        let mut planned = shift::plan(service, current, &request, &change)?;
 
         // A step back from 100% is a partial rollback. Recorded as a shift, it would look like a
         // deploy of the controls, and a later `trimtab rollback` would try to undo that instead.
-        if let (Target::Weights(_), Some(new)) = (&asked.target, &mut planned.new) {
+        if let (Target::Weights(_), Some(new)) = (&request.target, &mut planned.new) {
             new.kind = ChangeKind::Rollback;
         }
         Ok(planned)
     }
 
     /// Plans the rollback of one canary.
-    fn plan_roll_back(&self, canary: &Canary, force: bool) -> Result<Planned, Rejection> {
-        let asked = RollbackTarget {
+    fn plan_roll_back(&self, canary: &Canary, force: bool) -> Result<RoutePlan, Rejection> {
+        let request = RollbackTarget {
             service: canary.service.clone(),
             undo: Undo::Group(Some(canary.group.clone())),
             expected: None,
         };
         match self.current(&canary.service, None) {
             Ok((service, current)) if service.group(&canary.group).is_some() => {
-                rollback::plan(service, current, &asked, force)
+                rollback::plan(service, current, &request, force)
             }
             // A group that is gone has no calls, so there is nothing to take back.
-            _ => Ok(Planned::default()),
+            _ => Ok(RoutePlan::default()),
         }
     }
 
@@ -316,23 +318,23 @@ impl Registry {
         &mut self,
         at: Position,
         rollout: &mut Rollout,
-        plans: Vec<Planned>,
+        plans: Vec<RoutePlan>,
         change: &Change,
-    ) -> Done<Routed> {
+    ) -> Output<RouteUpdate> {
         let names: Vec<&ServiceName> = rollout
             .canaries
             .iter()
             .map(|canary| &canary.service)
             .collect();
-        let done = self.commit(at, &names, plans, change);
-        if !done.outcome.changes.is_empty() {
+        let output = self.commit(at, &names, plans, change);
+        if !output.outcome.changes.is_empty() {
             rollout.route_revision = at.revision();
         }
-        done
+        output
     }
 
     /// The result of a command that changes no route.
-    fn no_change(&mut self, at: Position) -> Done<Routed> {
+    fn no_change(&mut self, at: Position) -> Output<RouteUpdate> {
         self.commit(at, &[], Vec::new(), &Change::default())
     }
 
@@ -370,7 +372,7 @@ impl Rollout {
 }
 
 /// Returns the finding for an operator's action, such as "paused by ann (the database is slow)".
-fn by_operator(verb: &str, change: &Change) -> Finding {
+fn operator_finding(verb: &str, change: &Change) -> Finding {
     let mut message = verb.to_owned();
     let author = change.author.to_string();
     if !author.is_empty() {
@@ -386,7 +388,7 @@ fn by_operator(verb: &str, change: &Change) -> Finding {
 fn without_min_ready(rejection: Rejection) -> Rejection {
     match rejection {
         Rejection::TooFewReady(shortage) => {
-            RolloutRefusal::NotReady(format!("{shortage}. Start more instances")).into()
+            RolloutRejection::NotReady(format!("{shortage}. Start more instances")).into()
         }
         other => other,
     }

@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::apply::shift::Planned;
+use crate::apply::shift::RoutePlan;
 use crate::apply::{rollback, shift};
-use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{Change, Rollback, SERVICES_PER_CHANGE_MAX, Shift};
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
 use crate::model::name::ServiceName;
-use crate::model::outcome::Done;
-use crate::model::outcome::{Effect, Outcome, Routed};
+use crate::model::outcome::Output;
+use crate::model::outcome::{Effect, Outcome, RouteUpdate};
 use crate::model::rejection::{Missing, Rejection};
+use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
 use crate::model::route::Route;
 use crate::model::service::Service;
@@ -21,36 +21,39 @@ use crate::model::state::Registry;
 use crate::model::validation_error::Invalid;
 
 impl Registry {
-    pub(crate) fn shift(&mut self, at: Position, asked: &Shift) -> Result<Done, Rejection> {
-        let names = unique(asked.shifts.iter().map(|shift| &shift.service), "shifts")?;
-        let change = &asked.change;
-        let request: Vec<_> = asked
+    pub(crate) fn shift(&mut self, at: Position, request: &Shift) -> Result<Output, Rejection> {
+        let names = unique(request.shifts.iter().map(|shift| &shift.service), "shifts")?;
+        let change = &request.change;
+        let operations: Vec<_> = request
             .shifts
             .iter()
             .map(|shift| {
-                let content = Asked::Shift(shift.target.clone(), shift.policy, shift.rules.clone());
-                (&shift.service, content)
+                let operation =
+                    Operation::Shift(shift.target.clone(), shift.policy, shift.rules.clone());
+                (&shift.service, operation)
             })
             .collect();
-        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
-            Ok(Outcome::Shifted(registry.repeated(&names, earlier)))
+        let replay = |registry: &Self, earlier: &RequestRecord| {
+            Ok(Outcome::Shifted(
+                registry.replay_route_update(&names, earlier),
+            ))
         };
 
-        let carry_out = |registry: &mut Self| registry.carry_out_shift(at, asked, &names);
-        self.answer_once(at, change, &request, repeat, carry_out)
+        let execute = |registry: &mut Self| registry.execute_shift(at, request, &names);
+        self.execute_once(at, change, &operations, replay, execute)
     }
 
     /// Plans a shift of all its services, and applies it only if each plan is accepted.
-    fn carry_out_shift(
+    fn execute_shift(
         &mut self,
         at: Position,
-        asked: &Shift,
+        request: &Shift,
         names: &[&ServiceName],
-    ) -> Result<Done, Rejection> {
-        let change = &asked.change;
+    ) -> Result<Output, Rejection> {
+        let change = &request.change;
         let mut plans = Vec::with_capacity(names.len());
         let mut restored = Vec::new();
-        for service_shift in &asked.shifts {
+        for service_shift in &request.shifts {
             let (service, current) =
                 self.current(&service_shift.service, service_shift.expected)?;
             self.check_shift_in_rollout(service_shift)?;
@@ -76,40 +79,46 @@ impl Registry {
                 .insert(service.name().clone(), Arc::new(service));
         }
 
-        let mut done = self.commit(at, names, plans, change);
-        self.end_switched(at, asked, &mut done);
-        Ok(done.map(Outcome::Shifted))
+        let mut output = self.commit(at, names, plans, change);
+        self.end_switched(at, request, &mut output);
+        Ok(output.map(Outcome::Shifted))
     }
 
-    pub(crate) fn rollback(&mut self, at: Position, asked: &Rollback) -> Result<Done, Rejection> {
+    pub(crate) fn rollback(
+        &mut self,
+        at: Position,
+        request: &Rollback,
+    ) -> Result<Output, Rejection> {
         let names = unique(
-            asked.targets.iter().map(|target| &target.service),
+            request.targets.iter().map(|target| &target.service),
             "targets",
         )?;
-        let change = &asked.change;
-        let request: Vec<_> = asked
+        let change = &request.change;
+        let operations: Vec<_> = request
             .targets
             .iter()
-            .map(|target| (&target.service, Asked::Rollback(target.undo.clone())))
+            .map(|target| (&target.service, Operation::Rollback(target.undo.clone())))
             .collect();
-        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
-            Ok(Outcome::RolledBack(registry.repeated(&names, earlier)))
+        let replay = |registry: &Self, earlier: &RequestRecord| {
+            Ok(Outcome::RolledBack(
+                registry.replay_route_update(&names, earlier),
+            ))
         };
 
-        let carry_out = |registry: &mut Self| registry.carry_out_rollback(at, asked, &names);
-        self.answer_once(at, change, &request, repeat, carry_out)
+        let execute = |registry: &mut Self| registry.execute_rollback(at, request, &names);
+        self.execute_once(at, change, &operations, replay, execute)
     }
 
     /// Plans a rollback of all its services, and applies it only if each plan is accepted.
-    fn carry_out_rollback(
+    fn execute_rollback(
         &mut self,
         at: Position,
-        asked: &Rollback,
+        request: &Rollback,
         names: &[&ServiceName],
-    ) -> Result<Done, Rejection> {
-        let change = &asked.change;
+    ) -> Result<Output, Rejection> {
+        let change = &request.change;
         let mut plans = Vec::with_capacity(names.len());
-        for target in &asked.targets {
+        for target in &request.targets {
             let (service, current) = self.current(&target.service, target.expected)?;
             let target = self.rollback_target(target);
             let plan = rollback::plan(service, current, &target, change.force)?;
@@ -121,9 +130,9 @@ impl Registry {
             plans.push(plan);
         }
 
-        let mut done = self.commit(at, names, plans, change);
-        self.end_rolled_back(at, asked, &mut done);
-        Ok(done.map(Outcome::RolledBack))
+        let mut output = self.commit(at, names, plans, change);
+        self.end_rolled_back(at, request, &mut output);
+        Ok(output.map(Outcome::RolledBack))
     }
 
     /// The reason why a service has no route.
@@ -143,27 +152,31 @@ impl Registry {
         let missing = || self.missing_route(name);
         let service = self.service(name).ok_or_else(missing)?;
         let route = service.route().ok_or_else(missing)?;
-        expect(service, expected)?;
+        check_expected_revision(service, expected)?;
         Ok((service, route))
     }
 
     /// The answer to a request that was answered before.
-    pub(crate) fn repeated(&self, names: &[&ServiceName], earlier: &AnsweredRequest) -> Routed {
+    pub(crate) fn replay_route_update(
+        &self,
+        names: &[&ServiceName],
+        earlier: &RequestRecord,
+    ) -> RouteUpdate {
         let services = || names.iter().filter_map(|name| self.service(name));
-        let change_of_request = |service: &Service| {
+        let original_change = |service: &Service| {
             service
                 .history()
                 .find(|change| change.revision == earlier.revision)
                 .cloned()
         };
-        let changes: Vec<Arc<RouteChange>> = services().filter_map(change_of_request).collect();
+        let changes: Vec<Arc<RouteChange>> = services().filter_map(original_change).collect();
 
         let (revision, effect) = if changes.is_empty() {
             (self.newest_route(names.iter().copied()), Effect::Unchanged)
         } else {
             (earlier.revision, Effect::Replayed)
         };
-        Routed {
+        RouteUpdate {
             revision,
             changes,
             warnings: earlier
@@ -181,9 +194,9 @@ impl Registry {
         &mut self,
         at: Position,
         names: &[&ServiceName],
-        plans: Vec<Planned>,
+        plans: Vec<RoutePlan>,
         change: &Change,
-    ) -> Done<Routed> {
+    ) -> Output<RouteUpdate> {
         let mut changes = Vec::new();
         let mut warnings = Vec::new();
         let mut events = Vec::new();
@@ -226,7 +239,7 @@ impl Registry {
             events.push(Event::ServiceChanged((*name).clone()));
         }
 
-        let routed = Routed {
+        let routed = RouteUpdate {
             revision: self.newest_route(names.iter().copied()),
             effect: if changes.is_empty() {
                 Effect::Unchanged
@@ -236,7 +249,7 @@ impl Registry {
             changes,
             warnings,
         };
-        Done {
+        Output {
             outcome: routed,
             events,
         }
@@ -256,7 +269,10 @@ impl Registry {
 }
 
 /// Checks that a service's route has the expected revision.
-pub(crate) fn expect(service: &Service, expected: Option<Revision>) -> Result<(), Rejection> {
+pub(crate) fn check_expected_revision(
+    service: &Service,
+    expected: Option<Revision>,
+) -> Result<(), Rejection> {
     let current = service.route_revision();
     match expected {
         Some(expected) if expected != current => Err(Rejection::RevisionMismatch {

@@ -19,7 +19,7 @@ const GROUPS_LISTED_MAX: usize = 10;
 
 /// The planned change of one service's route.
 #[derive(Debug, Default)]
-pub(crate) struct Planned {
+pub(crate) struct RoutePlan {
     /// The requested route, which may equal the current one. `None` if the request decides nothing.
     pub(crate) new: Option<NewRoute>,
     /// The groups that the change takes back.
@@ -32,15 +32,15 @@ pub(crate) struct Planned {
 pub(crate) fn plan(
     service: &Service,
     current: &Route,
-    asked: &ServiceShift,
+    request: &ServiceShift,
     change: &Change,
-) -> Result<Planned, Rejection> {
-    check_groups(service, &asked.target, change.retry)?;
+) -> Result<RoutePlan, Rejection> {
+    check_groups(service, &request.target, change.retry)?;
 
-    let (weights, kind) = resolve(service, current, &asked.target, &service.tally())?;
-    let lost = lost_by_rounding(current, &weights, &asked.target);
+    let (weights, kind) = resolve(service, current, &request.target, &service.tally())?;
+    let lost = rounding_warnings(current, &weights, &request.target);
 
-    let mut planned = plan_weights(service, current, asked, change, (weights, kind))?;
+    let mut planned = plan_weights(service, current, request, change, (weights, kind))?;
     planned.warnings.extend(lost.into_iter().map(Notice::from));
     Ok(planned)
 }
@@ -49,14 +49,14 @@ pub(crate) fn plan(
 pub(super) fn plan_weights(
     service: &Service,
     current: &Route,
-    asked: &ServiceShift,
+    request: &ServiceShift,
     change: &Change,
     (weights, kind): (Weights, ChangeKind),
-) -> Result<Planned, Rejection> {
+) -> Result<RoutePlan, Rejection> {
     let tallies = service.tally();
     let route = Route {
-        policy: asked.policy.unwrap_or(current.policy),
-        rules: asked.rules.as_ref().unwrap_or(&current.rules).clone(),
+        policy: request.policy.unwrap_or(current.policy),
+        rules: request.rules.as_ref().unwrap_or(&current.rules).clone(),
         ..current.next(weights)
     };
     let kind = match kind {
@@ -70,23 +70,23 @@ pub(super) fn plan_weights(
         warnings.extend(suspends_rollback(service, &rule.group));
     }
 
-    let is_same = route.asks_the_same(current);
+    let is_same = route.is_equivalent(current);
     if !is_same {
         let guard = CapacityGuard::new(service, current, &tallies);
-        warnings.extend(guard.check(current, &route, asked, change.force)?);
+        warnings.extend(guard.check(current, &route, request, change.force)?);
     }
 
     // A request for the current route confirms that route, and reported routes then no longer
     // count. A job that only sets the same policy again and again must not have that effect,
     // because it does not decide about the weights.
-    let decides = !is_same || asked.target != Target::Keep;
+    let sets_route = !is_same || request.target != Target::Keep;
     let new = NewRoute {
         route: Arc::new(route),
         kind,
         restored: None,
     };
-    Ok(Planned {
-        new: decides.then_some(new),
+    Ok(RoutePlan {
+        new: sets_route.then_some(new),
         rolled_back: Vec::new(),
         warnings: warnings.into_iter().map(Notice::from).collect(),
     })
@@ -185,21 +185,23 @@ pub(super) fn resolve(
 ) -> Result<(Weights, ChangeKind), Rejection> {
     match target {
         Target::Weights(weights) => Ok((weights.clone(), ChangeKind::Shift)),
-        Target::SwitchTo(group) => Ok((Weights::whole(group.clone()), ChangeKind::Switch)),
+        Target::SwitchTo(group) => Ok((Weights::single(group.clone()), ChangeKind::Switch)),
         Target::Keep => Ok((current.weights.clone(), ChangeKind::Policy)),
         Target::Canary { group, share, .. } => {
-            let nothing_to_share_with = |ready_matters| Rejection::NothingToShareWith {
+            let no_other_group = |requires_ready| Rejection::NoOtherGroup {
                 service: service.name().clone(),
                 group: group.clone(),
-                ready_matters,
+                requires_ready,
             };
             let share = match share {
                 Share::BasisPoints(share) => *share,
-                Share::Even => even_for(current, group, tallies).map_err(nothing_to_share_with)?,
+                Share::Even => {
+                    even_canary_share(current, group, tallies).map_err(no_other_group)?
+                }
             };
             let Some(weights) = current.weights.with_share(group, share) else {
-                let ready_matters = false;
-                return Err(nothing_to_share_with(ready_matters));
+                let requires_ready = false;
+                return Err(no_other_group(requires_ready));
             };
             Ok((weights, ChangeKind::Canary))
         }
@@ -208,7 +210,7 @@ pub(super) fn resolve(
 
 /// The even share of `group`. Fails if no other group with weight has ready
 /// capacity. The error says whether there are other groups with weight.
-fn even_for(
+fn even_canary_share(
     current: &Route,
     group: &GroupName,
     tallies: &BTreeMap<GroupName, Tally>,
@@ -224,7 +226,7 @@ fn even_for(
 
 /// Warns of groups that lose their weight because a canary leaves them a share
 /// that rounds to 0.
-fn lost_by_rounding(current: &Route, new: &Weights, target: &Target) -> Vec<String> {
+fn rounding_warnings(current: &Route, new: &Weights, target: &Target) -> Vec<String> {
     let Target::Canary { group, .. } = target else {
         return Vec::new();
     };

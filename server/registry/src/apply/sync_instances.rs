@@ -4,17 +4,17 @@ mod difference;
 
 use std::sync::Arc;
 
-use crate::apply::expire_leases::announce_once;
+use crate::apply::expire_leases::dedup_service_events;
 use crate::apply::registration::create_route;
-use crate::apply::reported_routes::{recover, takes_effect, was_recovered_from};
-use crate::guards::room::{check_room, room_for_group};
+use crate::apply::reported_routes::{recover, should_recover, was_recovered_from};
+use crate::guards::limits::{check_group_limit, check_instance_limits};
 use crate::model::command::{Change, KnownService, SyncInstances, SyncedInstance};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Status, Ttl};
 use crate::model::name::{InstanceId, ServiceName};
-use crate::model::outcome::{Done, Outcome};
+use crate::model::outcome::{Outcome, Output};
 use crate::model::rejection::Rejection;
 use crate::model::revision::{Position, Revision};
 use crate::model::service::Service;
@@ -27,26 +27,26 @@ impl Registry {
     pub(crate) fn sync_instances(
         &mut self,
         at: Position,
-        asked: &SyncInstances,
-    ) -> Result<Done, Rejection> {
-        if asked.term != at.term {
-            return Err(Rejection::OtherLeader);
+        request: &SyncInstances,
+    ) -> Result<Output, Rejection> {
+        if request.term != at.term {
+            return Err(Rejection::LeaderChanged);
         }
 
-        let name = &asked.service;
+        let name = &request.service;
         let mut events = Vec::new();
 
         // A link owns no service, so it neither claims one nor restores its route.
-        let is_owner = !asked.source.is_link();
-        let mut changed = is_owner && self.claim(at, asked, &mut events);
+        let is_owner = !request.source.is_link();
+        let mut changed = is_owner && self.claim(at, request, &mut events);
 
         // Instances are added before others are removed. A group that is being torn down ends with
         // its last instance. In the other order, a replacement of all its instances would end the
         // group, and then create it again without the teardown.
         let mut added = Vec::new();
-        let mut refused = Vec::new();
-        for instance in &asked.put {
-            match self.put(at.revision(), asked, instance, &mut events) {
+        let mut rejected = Vec::new();
+        for instance in &request.put {
+            match self.put(at.revision(), request, instance, &mut events) {
                 Ok(new) => {
                     added.extend(new);
                     if let Some(exit) = self.new_exit(name, instance) {
@@ -54,13 +54,13 @@ impl Registry {
                         changed = true;
                     }
                 }
-                Err(rejection) => refused.push((instance.id.clone(), rejection)),
+                Err(rejection) => rejected.push((instance.id.clone(), rejection)),
             }
         }
         if !added.is_empty() {
             events.push(Event::InstancesChanged(Arc::new(InstanceChange {
                 revision: at.revision(),
-                at_ms: asked.at_ms,
+                at_ms: request.at_ms,
                 service: name.clone(),
                 kind: InstanceChangeKind::Registered,
                 instances: added,
@@ -68,18 +68,18 @@ impl Registry {
         }
 
         if is_owner {
-            self.settle_synced_route(at, asked, &mut events);
+            self.reconcile_synced_route(at, request, &mut events);
         }
 
         // An instance whose update was refused is removed too. Otherwise the registry would keep
         // its old status, which may no longer be true.
-        let refused_ids = refused.iter().map(|(id, _)| id);
-        let unwanted: Vec<&InstanceId> = asked.remove.iter().chain(refused_ids).collect();
-        let gone = self.instances_among(name, &unwanted, |instance| {
-            instance.is_of_source(&asked.source)
+        let refused_ids = rejected.iter().map(|(id, _)| id);
+        let unwanted: Vec<&InstanceId> = request.remove.iter().chain(refused_ids).collect();
+        let gone = self.matching_instances(name, &unwanted, |instance| {
+            instance.is_from_source(&request.source)
         });
-        let kind = InstanceChangeKind::Deregistered(asked.identity.clone());
-        events.extend(self.remove_synced(at, asked.at_ms, kind, name, &gone));
+        let kind = InstanceChangeKind::Deregistered(request.identity.clone());
+        events.extend(self.remove_synced(at, request.at_ms, kind, name, &gone));
 
         let service = self.service(name);
         let revision = service.map_or(Revision::default(), Service::revision);
@@ -88,45 +88,45 @@ impl Registry {
         }
         changed |= revision == at.revision() || !events.is_empty();
 
-        Ok(Done {
+        Ok(Output {
             outcome: Outcome::Synced {
                 revision,
                 changed,
-                refused,
+                rejected,
             },
-            events: announce_once(events),
+            events: dedup_service_events(events),
         })
     }
 
     /// Restores the route that a source reports, or creates the first route of the service. Does
     /// nothing unless the service allows a namespace of the source.
-    fn settle_synced_route(
+    fn reconcile_synced_route(
         &mut self,
         at: Position,
-        asked: &SyncInstances,
+        request: &SyncInstances,
         events: &mut Vec<Event>,
     ) {
         let is_allowed = self
-            .allowed_in(&asked.service)
+            .allowed_in(&request.service)
             .iter()
-            .any(|from| from.source == asked.source);
+            .any(|from| from.source == request.source);
         if !is_allowed {
             return;
         }
-        let Some(service) = self.service_mut(&asked.service) else {
+        let Some(service) = self.service_mut(&request.service) else {
             return;
         };
 
-        if let Some(known) = &asked.known {
-            restore(service, at.revision(), asked, known, events);
+        if let Some(known) = &request.known {
+            restore(service, at.revision(), request, known, events);
         }
 
-        for instance in &asked.put {
+        for instance in &request.put {
             let is_accepted = service
                 .instance(&instance.id)
-                .is_some_and(|registered| registered.is_of_source(&asked.source));
+                .is_some_and(|registered| registered.is_from_source(&request.source));
             if is_accepted {
-                create_route(service, at.revision(), &instance.id, asked.at_ms);
+                create_route(service, at.revision(), &instance.id, request.at_ms);
             }
         }
     }
@@ -152,7 +152,7 @@ impl Registry {
     }
 
     /// The ids among `ids` for which the service has an instance that `is_wanted` accepts.
-    fn instances_among(
+    fn matching_instances(
         &self,
         name: &ServiceName,
         ids: &[&InstanceId],
@@ -167,25 +167,25 @@ impl Registry {
 
     /// Gives a new service to the namespace of its oldest instance. After a loss of data, allows
     /// the namespaces that were allowed before. Returns whether a namespace is new.
-    fn claim(&mut self, at: Position, asked: &SyncInstances, events: &mut Vec<Event>) -> bool {
-        let name = &asked.service;
-        let Some(oldest) = asked.put.first() else {
+    fn claim(&mut self, at: Position, request: &SyncInstances, events: &mut Vec<Event>) -> bool {
+        let name = &request.service;
+        let Some(oldest) = request.put.first() else {
             return false;
         };
 
         let is_unclaimed = self.is_unclaimed(name);
         let was_lost = |known: &KnownService| {
-            let is_recovered = |service| was_recovered_from(service, asked.at_ms, &known.route);
+            let is_recovered = |service| was_recovered_from(service, request.at_ms, &known.route);
             self.service(name).is_some_and(is_recovered) && !self.is_allowed_confirmed(name)
         };
-        let namespaces = match asked.known.as_deref() {
+        let namespaces = match request.known.as_deref() {
             Some(known) if is_unclaimed || was_lost(known) => known.namespaces.as_slice(),
             None if is_unclaimed => std::slice::from_ref(&oldest.namespace),
             _ => &[],
         };
 
         let mut is_new = false;
-        for from in namespaces.iter().map(|namespace| asked.from(namespace)) {
+        for from in namespaces.iter().map(|namespace| request.from(namespace)) {
             // At a limit the namespace is not allowed, and its instances are refused.
             if self.allow(name, &from) != Ok(true) {
                 continue;
@@ -196,12 +196,17 @@ impl Registry {
             // records the change, so that operators can check it.
             if !is_unclaimed {
                 let mut change = Change {
-                    at_ms: asked.at_ms,
+                    at_ms: request.at_ms,
                     ..Change::default()
                 };
-                change.author.identity = asked.identity.clone();
-                let what = format!("allow {from} in service {name}, as before the loss of data");
-                events.push(Event::ClusterChanged(self.record_at(at, what, &change)));
+                change.author.identity = request.identity.clone();
+                let description =
+                    format!("allow {from} in service {name}, as before the loss of data");
+                events.push(Event::ClusterChanged(self.record_at(
+                    at,
+                    description,
+                    &change,
+                )));
             }
         }
         is_new
@@ -209,20 +214,20 @@ impl Registry {
 
     /// Checks the rules for links. A link fills only the group with its own name, and only in a
     /// service that has a route here. No other source fills such a group.
-    fn check_link(&self, asked: &SyncInstances, new: &SyncedInstance) -> Result<(), Rejection> {
-        let is_link = asked.source.is_link();
+    fn check_link(&self, request: &SyncInstances, new: &SyncedInstance) -> Result<(), Rejection> {
+        let is_link = request.source.is_link();
         if !is_link && new.group.is_remote() {
             Err(Rejection::GroupRemote(new.group.clone()))
-        } else if is_link && new.group.as_str() != asked.source.as_str() {
+        } else if is_link && new.group.as_str() != request.source.as_str() {
             Err(Invalid::new("group", &new.group, "must be the name of the link").into())
         } else if is_link
             && self
-                .service(&asked.service)
+                .service(&request.service)
                 .and_then(Service::route)
                 .is_none()
         {
             let rule = "must have had a ready instance in this region before a link can fill it";
-            Err(Invalid::new("service", &asked.service, rule).into())
+            Err(Invalid::new("service", &request.service, rule).into())
         } else {
             Ok(())
         }
@@ -232,44 +237,44 @@ impl Registry {
     fn put(
         &mut self,
         at: Revision,
-        asked: &SyncInstances,
+        request: &SyncInstances,
         new: &SyncedInstance,
         events: &mut Vec<Event>,
     ) -> Result<Option<Arc<Instance>>, Rejection> {
-        let from = asked.from(&new.namespace);
-        if !self.allowed_in(&asked.service).contains(&from) {
-            let service = asked.service.clone();
+        let from = request.from(&new.namespace);
+        if !self.allowed_in(&request.service).contains(&from) {
+            let service = request.service.clone();
             return Err(Rejection::NamespaceNotAllowed { service, from });
         }
-        self.check_link(asked, new)?;
+        self.check_link(request, new)?;
 
-        let evicted_group = match self.service(&asked.service) {
+        let evicted_group = match self.service(&request.service) {
             None => {
-                self.check_room_for_service()?;
+                self.check_service_limit()?;
                 None
             }
-            Some(service) if asked.is_registered(service, new) => return Ok(None),
+            Some(service) if request.is_registered(service, new) => return Ok(None),
             Some(service) => {
                 let old = service.instance(&new.id);
-                if old.is_some_and(|old| !old.is_of_source(&asked.source)) {
+                if old.is_some_and(|old| !old.is_from_source(&request.source)) {
                     return Err(Rejection::IdTaken {
-                        service: asked.service.clone(),
+                        service: request.service.clone(),
                         instance: new.id.clone(),
                     });
                 }
-                check_room(service, &[&new.id], &new.metadata)?;
-                room_for_group(service, &new.group)?
+                check_instance_limits(service, &[&new.id], &new.metadata)?;
+                check_group_limit(service, &new.group)?
             }
         };
 
-        let (service, _) = self.service_or_new(&asked.service);
+        let (service, _) = self.service_or_new(&request.service);
         if let Some(group) = evicted_group {
             service.remove_group(&group);
         }
 
         service.revision = at;
-        note_rolling_update(service, at, asked, new);
-        Ok(replace(service, at, asked, new, events))
+        record_rolling_update(service, at, request, new);
+        Ok(replace(service, at, request, new, events))
     }
 }
 
@@ -324,10 +329,10 @@ fn status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
 
 /// Records the start of a rolling update in the history: a new Pod has a template that no other Pod
 /// of its workload in the group has. Only groups with weight are considered.
-fn note_rolling_update(
+fn record_rolling_update(
     service: &mut Service,
     at: Revision,
-    asked: &SyncInstances,
+    request: &SyncInstances,
     new: &SyncedInstance,
 ) {
     const TEMPLATE_KEY: &str = "trimtab.template";
@@ -338,7 +343,7 @@ fn note_rolling_update(
     }
 
     let origin = Origin {
-        from: asked.from(&new.namespace),
+        from: request.from(&new.namespace),
         workload: new.workload.clone(),
     };
     let others = || {
@@ -355,19 +360,19 @@ fn note_rolling_update(
     let reason = "not judged: Kubernetes replaces the Pods of this group";
     let mut change = Change {
         reason: Reason::parse(reason).unwrap_or_default(),
-        at_ms: asked.at_ms,
+        at_ms: request.at_ms,
         ..Change::default()
     };
-    change.author.identity = asked.identity.clone();
+    change.author.identity = request.identity.clone();
     let group = new.group.to_string();
-    service.note(at, ChangeKind::RollingUpdate, group, &change);
+    service.record_change(at, ChangeKind::RollingUpdate, group, &change);
 }
 
 /// Stores an instance in place of the one with its id. Returns it if it is new in its group.
 fn replace(
     service: &mut Service,
     at: Revision,
-    asked: &SyncInstances,
+    request: &SyncInstances,
     new: &SyncedInstance,
     events: &mut Vec<Event>,
 ) -> Option<Arc<Instance>> {
@@ -375,9 +380,9 @@ fn replace(
     let is_torn_down = service
         .group(&new.group)
         .is_some_and(|group| group.retiring);
-    let attributes = service.share(&new.id, asked.attributes(new));
+    let attributes = service.share(&new.id, request.attributes(new));
 
-    let before = service.remove_instance(&new.id, asked.at_ms);
+    let before = service.remove_instance(&new.id, request.at_ms);
     // Within its group, an instance keeps its lease, its capacity override and the times of its
     // status. In another group, it counts as a new instance.
     let in_same_group = before.as_ref().filter(|old| *old.group() == new.group);
@@ -398,8 +403,8 @@ fn replace(
     }
 
     instance.not_ready = in_same_group.and_then(|old| old.not_ready.clone());
-    instance.note_status(asked.at_ms, Some(&new.reason));
-    service.inherit_drain(&mut instance, asked.at_ms);
+    instance.record_status(request.at_ms, Some(&new.reason));
+    service.inherit_drain(&mut instance, request.at_ms);
 
     let instance = Arc::new(instance);
     service.insert(Arc::clone(&instance));
@@ -432,21 +437,21 @@ fn status_event(name: &ServiceName, at: Revision, old: &Instance, new: &Instance
 fn restore(
     service: &mut Service,
     at: Revision,
-    asked: &SyncInstances,
+    request: &SyncInstances,
     known: &KnownService,
     events: &mut Vec<Event>,
 ) {
     let before = service.known_route.clone();
-    if takes_effect(service, asked.at_ms, &known.route) {
-        recover(service, at, asked.at_ms, &known.route, &asked.identity);
+    if should_recover(service, request.at_ms, &known.route) {
+        recover(service, at, request.at_ms, &known.route, &request.identity);
     } else {
-        service.remember_report(&known.route);
+        service.record_report(&known.route);
     }
     if service.known_route != before {
         service.revision = at;
     }
 
-    if !was_recovered_from(service, asked.at_ms, &known.route) {
+    if !was_recovered_from(service, request.at_ms, &known.route) {
         return;
     }
     for name in &known.retiring {
@@ -455,7 +460,7 @@ fn restore(
         let owns_all_instances = service
             .instances()
             .filter(|instance| instance.group() == name)
-            .all(|instance| instance.is_of_source(&asked.source));
+            .all(|instance| instance.is_from_source(&request.source));
         if owns_all_instances
             && !service.is_in_route(name)
             && let Some(group) = service.groups.get_mut(name)

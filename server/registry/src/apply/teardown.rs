@@ -7,49 +7,53 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use self::selection::{Selection, check_named_group, select};
-use crate::apply::expire_leases::announce_once;
-use crate::apply::routing::expect;
-use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::apply::expire_leases::dedup_service_events;
+use crate::apply::routing::check_expected_revision;
 use crate::model::command::{Change, Teardown};
 use crate::model::event::Event;
 use crate::model::history::ChangeKind;
 use crate::model::instance::LeaseKey;
 use crate::model::name::{GroupName, InstanceId};
 use crate::model::notice::Notice;
-use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
+use crate::model::outcome::Output;
 use crate::model::rejection::{Missing, Rejection};
+use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::Position;
 use crate::model::service::{NewRoute, Service};
 use crate::model::source::Origin;
 use crate::model::state::Registry;
 
 /// The maximum number of workloads that a warning lists.
-const WORKLOADS_NAMED_MAX: usize = 5;
+const WORKLOADS_LISTED_MAX: usize = 5;
 
 impl Registry {
-    pub(crate) fn teardown(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
-        let content = if asked.predecessors {
-            Asked::TeardownPredecessors(asked.group.clone())
+    pub(crate) fn teardown(
+        &mut self,
+        at: Position,
+        request: &Teardown,
+    ) -> Result<Output, Rejection> {
+        let operation = if request.predecessors {
+            Operation::TeardownPredecessors(request.group.clone())
         } else {
-            Asked::Teardown(asked.group.clone())
+            Operation::Teardown(request.group.clone())
         };
-        let request = [(&asked.service, content)];
-        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+        let operations = [(&request.service, operation)];
+        let replay = |registry: &Self, earlier: &RequestRecord| {
             let service = registry
-                .service(&asked.service)
-                .ok_or_else(|| Missing::Service(asked.service.clone()))?;
+                .service(&request.service)
+                .ok_or_else(|| Missing::Service(request.service.clone()))?;
             let Selection {
                 groups,
                 mut warnings,
-            } = select(service, asked);
+            } = select(service, request);
             warnings.extend(service.replaced_since(earlier));
 
             let mut instances = 0;
             for name in &groups {
                 if service.group(name).is_some_and(|group| group.retiring) {
                     instances += leased_count(service, name);
-                    warnings.extend(left_to_sources(service, name).map(Notice::from));
+                    warnings.extend(synced_instances_warning(service, name).map(Notice::from));
                 }
             }
 
@@ -61,21 +65,21 @@ impl Registry {
             })
         };
 
-        let carry_out = |registry: &mut Self| registry.tear_down(at, asked);
-        self.answer_once(at, &asked.change, &request, repeat, carry_out)
+        let execute = |registry: &mut Self| registry.tear_down(at, request);
+        self.execute_once(at, &request.change, &operations, replay, execute)
     }
 
     /// Checks a teardown that was not answered before, and carries it out.
-    fn tear_down(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
+    fn tear_down(&mut self, at: Position, request: &Teardown) -> Result<Output, Rejection> {
         let service = self
-            .service(&asked.service)
-            .ok_or_else(|| Missing::Service(asked.service.clone()))?;
-        check_named_group(service, asked)?;
+            .service(&request.service)
+            .ok_or_else(|| Missing::Service(request.service.clone()))?;
+        check_named_group(service, request)?;
 
         let Selection {
             groups,
             mut warnings,
-        } = select(service, asked);
+        } = select(service, request);
         for name in &groups {
             let rules = service
                 .route()
@@ -84,20 +88,20 @@ impl Registry {
             for rule in rules.filter(|rule| rule.group == *name) {
                 warnings.push(format!("this removes the rule `{rule}`").into());
             }
-            warnings.extend(left_to_sources(service, name).map(Notice::from));
+            warnings.extend(synced_instances_warning(service, name).map(Notice::from));
         }
         let instances = groups.iter().map(|name| leased_count(service, name)).sum();
 
         // If the same teardown is already under way, there is nothing to check or to change.
         let mut selected = groups.iter().filter_map(|name| service.group(name));
-        let is_under_way = selected.all(|group| {
-            group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms
+        let is_in_progress = selected.all(|group| {
+            group.retiring && group.end_streams_after_ms == request.end_streams_after_ms
         });
-        let (revision, events) = if is_under_way {
+        let (revision, events) = if is_in_progress {
             (service.revision(), Vec::new())
         } else {
-            self.check_teardown(service, asked, &groups)?;
-            (at.revision(), self.retire_all(at, asked, &groups))
+            self.check_teardown(service, request, &groups)?;
+            (at.revision(), self.retire_all(at, request, &groups))
         };
 
         let outcome = Outcome::TornDown {
@@ -106,43 +110,47 @@ impl Registry {
             instances,
             warnings,
         };
-        Ok(Done { outcome, events })
+        Ok(Output { outcome, events })
     }
 
     fn check_teardown(
         &self,
         service: &Service,
-        asked: &Teardown,
+        request: &Teardown,
         groups: &[GroupName],
     ) -> Result<(), Rejection> {
-        expect(service, asked.expected)?;
+        check_expected_revision(service, request.expected)?;
         for name in groups {
             self.check_teardown_in_rollout(service, name)?;
-            check_weight(service, name, asked.change.force)?;
-            if !asked.change.force {
-                let what = format!("group {name}");
-                service.check_ready_without(&what, |instance| groups.contains(instance.group()))?;
+            check_weight(service, name, request.change.force)?;
+            if !request.change.force {
+                let description = format!("group {name}");
+                service.check_ready_without(&description, |instance| {
+                    groups.contains(instance.group())
+                })?;
             }
         }
         Ok(())
     }
 
-    fn retire_all(&mut self, at: Position, asked: &Teardown, groups: &[GroupName]) -> Vec<Event> {
+    fn retire_all(&mut self, at: Position, request: &Teardown, groups: &[GroupName]) -> Vec<Event> {
         // A route changes at most once per revision, so all of the rules are removed together.
-        if let Some(service) = self.service_mut(&asked.service)
+        if let Some(service) = self.service_mut(&request.service)
             && groups.iter().all(|name| service.weight(name) == 0)
         {
-            remove_rules(service, at, groups, &asked.change);
+            remove_rules(service, at, groups, &request.change);
         }
 
-        let events = groups.iter().flat_map(|name| self.retire(at, asked, name));
-        announce_once(events.collect())
+        let events = groups
+            .iter()
+            .flat_map(|name| self.retire(at, request, name));
+        dedup_service_events(events.collect())
     }
 
     /// Marks the group as retiring, and tells its instances to leave. If the group still has
     /// weight, the service ends.
-    fn retire(&mut self, at: Position, asked: &Teardown, name: &GroupName) -> Vec<Event> {
-        let Some(service) = self.service_mut(&asked.service) else {
+    fn retire(&mut self, at: Position, request: &Teardown, name: &GroupName) -> Vec<Event> {
+        let Some(service) = self.service_mut(&request.service) else {
             return Vec::new();
         };
 
@@ -158,7 +166,7 @@ impl Registry {
             .collect();
         if let Some(group) = service.groups.get_mut(name) {
             group.retiring = true;
-            group.end_streams_after_ms = asked.end_streams_after_ms;
+            group.end_streams_after_ms = request.end_streams_after_ms;
             for key in newly_leaving {
                 events.push(Event::LeaseLeaving { key, leaving: true });
             }
@@ -174,22 +182,22 @@ impl Registry {
         service.remove_group_if_unused(name);
 
         let group = name.to_string();
-        service.note(at.revision(), ChangeKind::Teardown, group, &asked.change);
+        service.record_change(at.revision(), ChangeKind::Teardown, group, &request.change);
 
         if ends_service {
             service.end(at.revision());
             let name = service.name.clone();
             events.push(Event::ServiceEnded(name, at.revision()));
 
-            let what = format!("end service {}", asked.service);
-            let record = self.record_at(at, what, &asked.change);
+            let description = format!("end service {}", request.service);
+            let record = self.record_at(at, description, &request.change);
             events.push(Event::ClusterChanged(record));
         } else {
             service.revision = at.revision();
             events.extend(service.changed());
         }
 
-        self.remove_if_ended(&asked.service);
+        self.remove_if_ended(&request.service);
         events
     }
 }
@@ -247,7 +255,7 @@ fn leased_count(service: &Service, group: &GroupName) -> u32 {
 }
 
 /// A warning that names what an operator must delete, if the group has synced instances.
-fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
+fn synced_instances_warning(service: &Service, group: &GroupName) -> Option<String> {
     let origins: BTreeSet<_> = service
         .instances()
         .filter(|instance| instance.group() == group)
@@ -265,21 +273,25 @@ fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
             origin.to_string()
         }
     };
-    let mut named: Vec<String> = origins.iter().take(WORKLOADS_NAMED_MAX).map(name).collect();
-    if origins.len() > named.len() {
-        named.push(format!("{} more", origins.len() - named.len()));
+    let mut workloads: Vec<String> = origins
+        .iter()
+        .take(WORKLOADS_LISTED_MAX)
+        .map(name)
+        .collect();
+    if origins.len() > workloads.len() {
+        workloads.push(format!("{} more", origins.len() - workloads.len()));
     }
 
     Some(format!(
         "Trimtab does not stop the instances of a source. They get no new calls, and {group} stays RETIRING while it has any. Delete {}",
-        named.join(", ")
+        workloads.join(", ")
     ))
 }
 
 /// Removes the rules of the groups. That is a route change, if they have any.
 fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], change: &Change) {
     let route = service.route();
-    let Some(route) = route.filter(|route| groups.iter().any(|name| route.rules.names(name)))
+    let Some(route) = route.filter(|route| groups.iter().any(|name| route.rules.targets(name)))
     else {
         return;
     };

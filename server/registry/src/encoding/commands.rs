@@ -48,7 +48,7 @@ message!(Register {
 message!(KnownRoute {
     1 cluster: u64 = [fixed64],
     2 revision: u64 = [uint64],
-    3 told_at_ms: u64 = [uint64],
+    3 received_at_ms: u64 = [uint64],
     4 weights: Option<Wire<Weights>> = [message, optional],
     5 policy: Option<Wire<crate::model::policy::RoutePolicy>> = [message, optional],
     6 first_registration_at_ms: Option<u64> = [uint64, optional],

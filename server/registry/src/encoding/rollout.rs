@@ -89,8 +89,8 @@ message!(Rollout {
     19 notifications: Vec<Wire<Notification>> = [message, repeated],
     20 stepped_back_from: Option<u32> = [uint32, optional],
     21 has_shipped: bool = [bool],
-    22 is_service_overruled: bool = [bool],
-    23 is_suspicion_overruled: bool = [bool],
+    22 is_service_hold_overridden: bool = [bool],
+    23 is_suspicion_overridden: bool = [bool],
 });
 
 message!(Notification {
@@ -106,11 +106,11 @@ enumeration!(NotificationKind {
     1 SteppedBack,
     2 Held,
     3 RolledBack,
-    4 Shipped,
-    5 ControlWorse,
+    4 Completed,
+    5 ControlDegraded,
     6 Paused,
     7 TakenOver,
-    8 CanaryWorse,
+    8 CanaryDegraded,
     9 Passed,
 });
 
@@ -130,7 +130,7 @@ message!(Canary {
 
 message!(Restart {
     1 instance: String = [string],
-    2 is_of_canary: bool = [bool],
+    2 is_canary: bool = [bool],
     3 exit: Option<Wire<Exit>> = [message, optional],
 });
 

@@ -13,7 +13,7 @@ use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Rollout;
 use crate::model::service::Service;
 use crate::model::state::Registry;
-use crate::model::state::address_index::Addresses;
+use crate::model::state::address_index::AddressIndex;
 use crate::model::state::outcome_hash::OutcomeHash;
 
 /// The registry at one position. Creating a snapshot only copies pointers. Later changes of the
@@ -130,7 +130,7 @@ impl Registry {
             cluster_version,
             outcome_hash,
             newest_ended_lease,
-            addresses: Addresses::from_services(services.values().map(Arc::as_ref)),
+            addresses: AddressIndex::from_services(services.values().map(Arc::as_ref)),
             services,
             cluster,
             rollouts,

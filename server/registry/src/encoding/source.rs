@@ -8,7 +8,7 @@ use crate::model::command::{
 };
 use crate::model::instance::Status;
 use crate::model::rollout::Exit;
-use crate::model::source::{Allowed, Origin, SourceNamespace};
+use crate::model::source::{AllowedNamespaces, Origin, SourceNamespace};
 
 message!(SyncInstances {
     1 term: u64 = [uint64],
@@ -72,7 +72,7 @@ message!(Origin {
     2 workload: String = [string],
 });
 
-message!(Allowed {
+message!(AllowedNamespaces {
     1 namespaces: Vec<Wire<SourceNamespace>> = [message, repeated],
     2 is_confirmed: bool = [bool],
 });

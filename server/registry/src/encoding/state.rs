@@ -11,7 +11,6 @@ use super::{
 };
 use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
-use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::cluster_changes::{ClusterChange, ClusterRequest, ClusterState, Subject};
 use crate::model::command::{Adjustment, Target, Undo};
 use crate::model::drain::Drain;
@@ -22,14 +21,15 @@ use crate::model::instance::{Capacity, Metadata, NotReady, Ttl};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
-use crate::model::rejection::{Refusal, RefusalKind};
+use crate::model::rejection::{RejectionKind, StoredRejection};
+use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Rollout;
 use crate::model::route::{BasisPoints, Route, Weights};
 use crate::model::rule::{Rule, Rules};
 use crate::model::service::Service;
 use crate::model::service::rollback_point::LastRaise;
-use crate::model::source::{Allowed, Namespace, Origin, SourceName, Workload};
+use crate::model::source::{AllowedNamespaces, Namespace, Origin, SourceName, Workload};
 use crate::model::state::outcome_hash::OutcomeHash;
 use crate::model::text::{Actor, Author, Identity, Reason, RequestId};
 use crate::model::validation_error::Invalid;
@@ -54,7 +54,7 @@ message!(OutcomeHash {
 message!(ClusterState {
     1 changes: Vec<Wire<ClusterChange>> = [message, repeated],
     2 revoked: BTreeMap<String, Wire<ClusterChange>> = [btree_map = "string, message"],
-    3 allowed: BTreeMap<String, Wire<Allowed>> = [btree_map = "string, message"],
+    3 allowed: BTreeMap<String, Wire<AllowedNamespaces>> = [btree_map = "string, message"],
     4 requests: Vec<Wire<ClusterRequest>> = [message, repeated],
     5 requests_since: u64 = [uint64],
 });
@@ -107,7 +107,7 @@ message!(StoredService {
     11 last_raise: Option<Wire<LastRaise>> = [message, optional],
     12 other_changes: Vec<Wire<RouteChange>> = [message, repeated],
     13 drains: BTreeMap<String, Wire<Drain>> = [btree_map = "string, message"],
-    14 requests: Vec<Wire<AnsweredRequest>> = [message, repeated],
+    14 requests: Vec<Wire<RequestRecord>> = [message, repeated],
     15 requests_since: u64 = [uint64],
     16 address_reuse: u64 = [uint64],
     17 is_confirmed: bool = [bool],
@@ -234,17 +234,17 @@ message!(Drain {
     6 process: Option<i64> = [int64, optional],
 });
 
-message!(AnsweredRequest {
+message!(RequestRecord {
     1 revision: u64 = [uint64],
     2 request_id: String = [string],
     3 author: Option<Wire<Author>> = [message, optional],
-    4 asked: Option<Wire<Asked>> = [message, optional],
+    4 operation: Option<Wire<Operation>> = [message, optional],
     5 services: u32 = [uint32],
     6 warnings: Vec<Wire<Notice>> = [message, repeated],
-    7 refusal: Option<Wire<Refusal>> = [message, optional],
+    7 rejection: Option<Wire<StoredRejection>> = [message, optional],
 });
 
-message!(Refusal {
+message!(StoredRejection {
     1 kind: u32 = [uint32],
     2 reason: String = [string],
     3 overrides: Vec<String> = [string, repeated],
@@ -294,8 +294,8 @@ enumeration!(Verb {
     27 Bake,
 });
 
-enumeration!(RefusalKind {
-    0 Refused,
+enumeration!(RejectionKind {
+    0 Rejected,
     1 Invalid,
     2 NotFound,
     3 Full,
@@ -417,10 +417,10 @@ impl Field<ChangeKindFields> for ChangeKind {
 
 required_message!(ChangeKind);
 
-/// The fields of an [`Asked`]. One of the optional fields but `policy` and `rules` says what was
+/// The fields of an [`Operation`]. One of the optional fields but `policy` and `rules` says what was
 /// asked.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct AskedFields {
+pub(crate) struct OperationFields {
     #[prost(message, optional, tag = 1)]
     target: Option<Wire<Target>>,
     #[prost(message, optional, tag = 2)]
@@ -443,13 +443,13 @@ pub(crate) struct AskedFields {
     teardown_predecessors: Option<String>,
 }
 
-impl Message for Asked {
-    type Wire = AskedFields;
+impl Message for Operation {
+    type Wire = OperationFields;
 }
 
-impl Field<AskedFields> for Asked {
-    fn to_wire(&self) -> AskedFields {
-        let mut wire = AskedFields::default();
+impl Field<OperationFields> for Operation {
+    fn to_wire(&self) -> OperationFields {
+        let mut wire = OperationFields::default();
         match self {
             Self::Shift(target, policy, rules) => {
                 wire.rules = rules.to_wire();
@@ -469,7 +469,7 @@ impl Field<AskedFields> for Asked {
         wire
     }
 
-    fn from_wire(wire: AskedFields) -> Result<Self, DecodeError> {
+    fn from_wire(wire: OperationFields) -> Result<Self, DecodeError> {
         if let Some(target) = wire.target {
             let policy = Field::from_wire(wire.policy)?;
             let rules = Field::from_wire(wire.rules)?;
@@ -491,13 +491,13 @@ impl Field<AskedFields> for Asked {
             return Ok(Self::UpdateRollout(Field::from_wire(action)?));
         }
 
-        let adjustment = wire.adjustment.ok_or_else(|| unknown("Asked"))?;
+        let adjustment = wire.adjustment.ok_or_else(|| unknown("Operation"))?;
         let instance = Field::from_wire(wire.instance)?;
         Ok(Self::Adjust(instance, Field::from_wire(adjustment)?))
     }
 }
 
-required_message!(Asked);
+required_message!(Operation);
 
 scalar! {
     String {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use crate::model::answered_request::AnsweredRequest;
 use crate::model::command::KnownRoute;
 use crate::model::drain::Drain;
 use crate::model::group::Group;
@@ -13,6 +12,7 @@ use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
 use crate::model::instance::{Capacity, DeclaredStatus, Instance, Metadata, NotReady};
 use crate::model::limits::{DRAINS_MAX, GROUPS_MAX, HISTORY_MAX, INSTANCES_MAX, REQUESTS_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
+use crate::model::request_record::RequestRecord;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::Service;
@@ -38,7 +38,7 @@ pub(crate) struct StoredService {
     pub(crate) last_raise: Option<LastRaise>,
     pub(crate) other_changes: VecDeque<Arc<RouteChange>>,
     pub(crate) drains: BTreeMap<InstanceId, Drain>,
-    pub(crate) requests: VecDeque<Arc<AnsweredRequest>>,
+    pub(crate) requests: VecDeque<Arc<RequestRecord>>,
     pub(crate) requests_since: Revision,
     pub(crate) address_reuse: Revision,
     pub(crate) canary: Option<GroupName>,
@@ -204,7 +204,7 @@ fn check_groups(service: &Service) -> Result<(), String> {
         }
     }
 
-    if !routes(service).all(|route| route.is_ordered_right()) {
+    if !routes(service).all(|route| route.has_valid_bucket_order()) {
         return Err("the order of buckets of a route differs from its groups".to_owned());
     }
 
@@ -241,9 +241,9 @@ fn check_limits(service: &Service) -> Result<(), String> {
         ("drains", service.drains.len(), DRAINS_MAX),
         ("requests", service.requests.len(), REQUESTS_MAX),
     ];
-    for (what, count, max) in limits {
+    for (description, count, max) in limits {
         if count > max {
-            return Err(format!("it has {count} {what}, more than {max}"));
+            return Err(format!("it has {count} {description}, more than {max}"));
         }
     }
 

@@ -6,7 +6,7 @@ use crate::model::command::{ServiceShift, Share, Target};
 use crate::model::group::Tally;
 use crate::model::instance::DeclaredStatus;
 use crate::model::name::GroupName;
-use crate::model::rejection::{Needed, Rejection, TooFewReady};
+use crate::model::rejection::{Rejection, Requirement, TooFewReady};
 use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
 
@@ -15,7 +15,7 @@ pub(crate) struct CapacityGuard<'a> {
     service: &'a Service,
     tallies: &'a BTreeMap<GroupName, Tally>,
     /// The ready capacity that carries the traffic now.
-    carrying: u64,
+    serving_capacity: u64,
 }
 
 impl<'a> CapacityGuard<'a> {
@@ -37,7 +37,7 @@ impl<'a> CapacityGuard<'a> {
             .filter_map(|(group, _)| tallies.get(group))
             .map(|tally| tally.ready_capacity)
             .sum();
-        let carrying = match current.weights.only() {
+        let serving_capacity = match current.weights.only() {
             Some(_) => ready,
             None => service.baseline.map_or(ready, |baseline| {
                 ready.min(service.after_scale_down(baseline))
@@ -47,7 +47,7 @@ impl<'a> CapacityGuard<'a> {
         Self {
             service,
             tallies,
-            carrying,
+            serving_capacity,
         }
     }
 
@@ -58,15 +58,15 @@ impl<'a> CapacityGuard<'a> {
         &self,
         current: &Route,
         new: &Route,
-        asked: &ServiceShift,
+        request: &ServiceShift,
         force: bool,
     ) -> Result<Vec<String>, Rejection> {
         let mut warnings = Vec::new();
         for (group, weight) in new.weights.iter() {
             let gains = weight > current.weights.get(group);
             let shortage = if gains {
-                let even = is_even(&asked.target, group);
-                self.shortage(group, weight, asked.min_ready, even)
+                let even = is_even(&request.target, group);
+                self.shortage(group, weight, request.min_ready, even)
             } else {
                 // A group that gains no calls causes a warning only if it has no ready instance.
                 self.shortage(group, weight, Some(1), false)
@@ -94,12 +94,16 @@ impl<'a> CapacityGuard<'a> {
         even: bool,
     ) -> Option<TooFewReady> {
         let tally = self.tallies.get(group).copied().unwrap_or_default();
-        let by_count = |needed: u32| (tally.ready < needed).then_some(Needed::Instances(needed));
+        let by_count =
+            |needed: u32| (tally.ready < needed).then_some(Requirement::Instances(needed));
         let by_capacity = || {
-            let share = u128::from(weight) * u128::from(self.carrying);
+            let share = u128::from(weight) * u128::from(self.serving_capacity);
             let needed = share.div_ceil(u128::from(WHOLE)) as u64;
-            let carrying = self.carrying;
-            (tally.ready_capacity < needed).then_some(Needed::Capacity { needed, carrying })
+            let serving_capacity = self.serving_capacity;
+            (tally.ready_capacity < needed).then_some(Requirement::Capacity {
+                needed,
+                serving_capacity,
+            })
         };
 
         let needed = match min_ready {
@@ -115,7 +119,7 @@ impl<'a> CapacityGuard<'a> {
         group: &GroupName,
         weight: u32,
         tally: Tally,
-        needed: Needed,
+        needed: Requirement,
     ) -> TooFewReady {
         TooFewReady {
             service: self.service.name().clone(),
@@ -176,8 +180,8 @@ impl Service {
             let shortage = guard.shortage(group, weight, None, false)?;
             let ready = shortage.ready_capacity;
             let is_too_small = match shortage.needed {
-                Needed::Capacity { needed, .. } => ready > 0 && ready * 4 < needed * 3,
-                Needed::Instances(_) => false,
+                Requirement::Capacity { needed, .. } => ready > 0 && ready * 4 < needed * 3,
+                Requirement::Instances(_) => false,
             };
             is_too_small.then_some(shortage)
         });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::model::command::Change;
 use crate::model::name::GroupName;
-use crate::model::rejection::DeployRefusal;
+use crate::model::rejection::DeployRejection;
 use crate::model::rollout::{Rollout, State};
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
@@ -21,15 +21,15 @@ impl Registry {
     ) -> Option<&Arc<Rollout>> {
         // A group in a first or recovered route was never raised.
         let known = service.group(group)?;
-        let began = known
+        let started = known
             .raise
             .as_ref()
             .map_or(known.created, |raise| raise.revision);
 
-        self.rollouts.of_service(service.name()).find(|rollout| {
+        self.rollouts.for_service(service.name()).find(|rollout| {
             let canary = rollout.canary(service.name());
             canary.is_some_and(|canary| canary.group == *group)
-                && rollout.id.max(rollout.route_revision) >= began
+                && rollout.id.max(rollout.route_revision) >= started
         })
     }
 
@@ -51,7 +51,7 @@ impl Registry {
         service: &Service,
         new: &NewRoute,
         change: &Change,
-    ) -> Result<(), DeployRefusal> {
+    ) -> Result<(), DeployRejection> {
         if change.force {
             return Ok(());
         }
@@ -68,13 +68,13 @@ impl Registry {
             let was_undone = service.group(group).is_some_and(|group| group.was_undone);
             let latest = self.latest_analysis(service, group);
             if was_undone && latest.is_some_and(|latest| latest.is_bake()) {
-                return Err(DeployRefusal::Withdrawn {
+                return Err(DeployRejection::Withdrawn {
                     service: service.name().clone(),
                     group: group.clone(),
                 });
             }
             if let Some(bake) = self.unpassed_bake(service, group) {
-                return Err(DeployRefusal::BakeNotPassed {
+                return Err(DeployRejection::BakeNotPassed {
                     service: service.name().clone(),
                     group: group.clone(),
                     state: bake.state.to_string(),
@@ -91,10 +91,10 @@ impl Service {
         &self,
         name: &GroupName,
         change: &Change,
-    ) -> Result<(), DeployRefusal> {
+    ) -> Result<(), DeployRejection> {
         match self.group(name) {
             Some(group) if !change.retry && self.runs_replaced_release(group) => {
-                Err(DeployRefusal::AlreadyReplaced {
+                Err(DeployRejection::AlreadyReplaced {
                     service: self.name().clone(),
                     group: name.clone(),
                 })

@@ -26,11 +26,11 @@ impl Service {
     }
 
     /// Checks that the calls can stay where they are served now, in this region or in another one,
-    /// without the instances for which `leaves` is true. `what` names these instances in the error.
+    /// without the instances for which `should_remove` is true. `description` names these instances in the error.
     pub(crate) fn check_ready_without(
         &self,
-        what: &str,
-        leaves: impl Fn(&Instance) -> bool,
+        description: &str,
+        should_remove: impl Fn(&Instance) -> bool,
     ) -> Result<(), Rejection> {
         let Some(route) = self.route() else {
             return Ok(());
@@ -40,7 +40,7 @@ impl Service {
         let before = self.destination(route, &tallies).level;
         for instance in self.instances() {
             if instance.status() == Status::Ready
-                && leaves(instance)
+                && should_remove(instance)
                 && let Some(tally) = tallies.get_mut(instance.group())
             {
                 tally.ready -= 1;
@@ -57,7 +57,7 @@ impl Service {
         if loses_last {
             return Err(Rejection::LastReady {
                 service: self.name.clone(),
-                what: what.to_owned(),
+                description: description.to_owned(),
             });
         }
         Ok(())

@@ -4,7 +4,7 @@ use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{ServiceShift, Target};
 use crate::model::instance::{Capacity, Status};
 use crate::model::name::{GroupName, ServiceName};
-use crate::model::rejection::{DeployRefusal, Needed, Rejection, RolloutRefusal, percent};
+use crate::model::rejection::{DeployRejection, Rejection, Requirement, RolloutRejection, percent};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
 use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
@@ -20,17 +20,17 @@ impl Registry {
     /// repair, so it passes. A bake has its own rule: see [`Self::check_bake_passed`].
     pub(crate) fn check_shift_in_rollout(
         &self,
-        asked: &ServiceShift,
-    ) -> Result<(), RolloutRefusal> {
+        request: &ServiceShift,
+    ) -> Result<(), RolloutRejection> {
         let rollout = self
             .rollouts
-            .live(&asked.service)
+            .live(&request.service)
             .filter(|live| !live.is_bake());
-        let canary = rollout.and_then(|rollout| rollout.canary(&asked.service));
-        match (canary, &asked.target) {
+        let canary = rollout.and_then(|rollout| rollout.canary(&request.service));
+        match (canary, &request.target) {
             (None, _) | (_, Target::Keep) => Ok(()),
             (Some(canary), Target::SwitchTo(group)) if *group != canary.group => Ok(()),
-            (Some(canary), _) => Err(refusal_during_rollout(canary)),
+            (Some(canary), _) => Err(live_rollout_rejection(canary)),
         }
     }
 
@@ -40,10 +40,10 @@ impl Registry {
         &self,
         service: &Service,
         new: &Route,
-    ) -> Result<(), RolloutRefusal> {
+    ) -> Result<(), RolloutRejection> {
         match self.live_canary(service.name()) {
             Some(canary) if new.weights.get(&canary.group) > service.weight(&canary.group) => {
-                Err(RolloutRefusal::RaisesCanary {
+                Err(RolloutRejection::RaisesCanary {
                     service: canary.service.clone(),
                     canary: canary.group.clone(),
                 })
@@ -67,14 +67,14 @@ impl Registry {
         }
 
         if rollout.is_bake() {
-            let refusal = DeployRefusal::Baking {
+            let rejection = DeployRejection::Baking {
                 service: name.clone(),
                 canary: canary.group.clone(),
                 state: rollout.state.to_string(),
             };
-            return Err(refusal.into());
+            return Err(rejection.into());
         }
-        Err(refusal_during_rollout(canary).into())
+        Err(live_rollout_rejection(canary).into())
     }
 
     /// Checks that all groups have enough ready capacity for a step of a rollout. The error names
@@ -90,7 +90,7 @@ impl Registry {
             // their size.
             let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from;
             if !is_return && Some(step) > rollout.step {
-                service.check_control_runs(canary)?;
+                service.check_control_running(canary)?;
             }
             // A bake only returns to a share that the operator chose for the instances it has.
             let needs_equal_load = step == rollout.plan.bake_step() && !rollout.is_bake();
@@ -106,9 +106,9 @@ impl Registry {
 impl Service {
     /// Rejects analyzing a release that shares traffic with a newer one. A step back would send its
     /// traffic to a release that was never analyzed.
-    pub(crate) fn check_no_newer_control(&self, group: &GroupName) -> Result<(), RolloutRefusal> {
+    pub(crate) fn check_no_newer_control(&self, group: &GroupName) -> Result<(), RolloutRejection> {
         match self.newer_active_release(group) {
-            Some(newer) if self.weight(group) > 0 => Err(RolloutRefusal::NewerControl {
+            Some(newer) if self.weight(group) > 0 => Err(RolloutRejection::NewerControl {
                 service: self.name().clone(),
                 group: group.clone(),
                 newer: newer.clone(),
@@ -136,9 +136,10 @@ impl Service {
         };
         let control = canary.control_names();
         let service = &canary.service;
-        let cure = self.cure(&canary.controls, needed);
-        let message =
-            format!("{control} of service {service} cannot take all calls back: {problem}. {cure}");
+        let capacity_advice = self.capacity_advice(&canary.controls, needed);
+        let message = format!(
+            "{control} of service {service} cannot take all calls back: {problem}. {capacity_advice}"
+        );
         Err(Finding::new(Cause::ControlTooSmall, message))
     }
 
@@ -147,7 +148,7 @@ impl Service {
     ///
     /// # Errors
     /// No control has a ready instance.
-    pub fn check_control_runs(&self, canary: &Canary) -> Result<(), Finding> {
+    pub fn check_control_running(&self, canary: &Canary) -> Result<(), Finding> {
         if self.capacity_of(&canary.controls) > 0 {
             return Ok(());
         }
@@ -162,13 +163,13 @@ impl Service {
     }
 
     /// Says how many instances some groups lack for a ready capacity.
-    fn cure(&self, groups: &[GroupName], needed: u64) -> String {
-        let capacity_each = self
+    fn capacity_advice(&self, groups: &[GroupName], needed: u64) -> String {
+        let instance_capacity = self
             .instances()
             .find(|instance| groups.contains(instance.group()))
             .map_or(Capacity::default().get(), |instance| instance.capacity());
-        let lacking = needed.saturating_sub(self.capacity_of(groups));
-        let missing = match lacking.div_ceil(capacity_each.into()) {
+        let shortfall = needed.saturating_sub(self.capacity_of(groups));
+        let missing = match shortfall.div_ceil(instance_capacity.into()) {
             0 | 1 => "1 ready instance is".to_owned(),
             count => format!("{count} ready instances are"),
         };
@@ -200,10 +201,10 @@ impl Service {
         needs_equal_load: bool,
     ) -> Result<(), Finding> {
         let too_small = |message: String, needed| {
-            let cure = self.cure(std::slice::from_ref(&canary.group), needed);
+            let capacity_advice = self.capacity_advice(std::slice::from_ref(&canary.group), needed);
             Err(Finding::new(
                 Cause::CanaryTooSmall,
-                format!("{message}. {cure}"),
+                format!("{message}. {capacity_advice}"),
             ))
         };
 
@@ -232,8 +233,8 @@ impl Service {
         });
         if let Some(shortage) = shortage {
             let needed = match shortage.needed {
-                Needed::Capacity { needed, .. } => needed,
-                Needed::Instances(_) => 1,
+                Requirement::Capacity { needed, .. } => needed,
+                Requirement::Instances(_) => 1,
             };
             return too_small(shortage.to_string(), needed);
         }
@@ -241,8 +242,8 @@ impl Service {
     }
 }
 
-fn refusal_during_rollout(canary: &Canary) -> RolloutRefusal {
-    RolloutRefusal::Live {
+fn live_rollout_rejection(canary: &Canary) -> RolloutRejection {
+    RolloutRejection::Live {
         service: canary.service.clone(),
         canary: canary.group.clone(),
     }

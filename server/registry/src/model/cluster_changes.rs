@@ -7,7 +7,7 @@ use imbl::OrdMap;
 
 use crate::model::name::ServiceName;
 use crate::model::revision::Revision;
-use crate::model::source::Allowed;
+use crate::model::source::AllowedNamespaces;
 use crate::model::text::{Author, Identity, Reason, RequestId};
 
 /// A change of the replicas, of revoked identities or of sources, or the end of services.
@@ -34,7 +34,7 @@ pub(crate) struct ClusterState {
     pub(crate) revoked: BTreeMap<Identity, Arc<ClusterChange>>,
     /// The allowed namespaces of each service. An entry can be older than its service, and stays
     /// until the service is forgotten.
-    pub(crate) allowed: OrdMap<ServiceName, Allowed>,
+    pub(crate) allowed: OrdMap<ServiceName, AllowedNamespaces>,
     /// The last requests about sources and identities, newest last.
     pub(crate) requests: VecDeque<Arc<ClusterRequest>>,
     /// `requests` is complete after this revision.

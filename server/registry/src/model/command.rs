@@ -72,20 +72,20 @@ impl Command {
     /// decisions of a leader, and for status reports, because a revocation ends their lease.
     pub(crate) fn identity(&self) -> Option<&Identity> {
         match self {
-            Self::Register(asked) => Some(&asked.instance.registered_by),
-            Self::RegisterBatch(asked) => Some(&asked.first.instance.registered_by),
-            Self::Deregister(asked) => Some(&asked.identity),
-            Self::Shift(asked) => Some(&asked.change.author.identity),
-            Self::Rollback(asked) => Some(&asked.change.author.identity),
-            Self::Teardown(asked) => Some(&asked.change.author.identity),
-            Self::AdjustInstance(asked) => Some(&asked.change.author.identity),
-            Self::Forget(asked) => Some(&asked.change.author.identity),
-            Self::Revoke(asked) => Some(&asked.change.author.identity),
-            Self::StartRollout(asked) => Some(&asked.change.author.identity),
-            Self::UpdateRollout(asked) => Some(&asked.change.author.identity),
-            Self::SyncInstances(asked) => Some(&asked.identity),
-            Self::AllowSource(asked) => Some(&asked.change.author.identity),
-            Self::RemoveSource(asked) => Some(&asked.change.author.identity),
+            Self::Register(request) => Some(&request.instance.registered_by),
+            Self::RegisterBatch(request) => Some(&request.first.instance.registered_by),
+            Self::Deregister(request) => Some(&request.identity),
+            Self::Shift(request) => Some(&request.change.author.identity),
+            Self::Rollback(request) => Some(&request.change.author.identity),
+            Self::Teardown(request) => Some(&request.change.author.identity),
+            Self::AdjustInstance(request) => Some(&request.change.author.identity),
+            Self::Forget(request) => Some(&request.change.author.identity),
+            Self::Revoke(request) => Some(&request.change.author.identity),
+            Self::StartRollout(request) => Some(&request.change.author.identity),
+            Self::UpdateRollout(request) => Some(&request.change.author.identity),
+            Self::SyncInstances(request) => Some(&request.identity),
+            Self::AllowSource(request) => Some(&request.change.author.identity),
+            Self::RemoveSource(request) => Some(&request.change.author.identity),
             Self::SetStatus(_)
             | Self::ExpireLeases(_)
             | Self::MoveRollout(_)
@@ -124,7 +124,7 @@ pub struct KnownRoute {
     /// The revision of the route in that cluster.
     pub revision: Revision,
     /// When the instance received the route, in milliseconds since the Unix epoch.
-    pub told_at_ms: u64,
+    pub received_at_ms: u64,
     /// The weights.
     pub weights: Weights,
     /// The policy.

@@ -250,7 +250,7 @@ impl Instance {
     }
 
     /// Updates `not_ready` after a change of the status. Without `reason`, the last one stays.
-    pub(crate) fn note_status(&mut self, at_ms: u64, reason: Option<&Reason>) {
+    pub(crate) fn record_status(&mut self, at_ms: u64, reason: Option<&Reason>) {
         if self.declared_status == DeclaredStatus::Ready && self.suspect_since().is_none() {
             self.not_ready = None;
             return;
@@ -288,7 +288,7 @@ impl Instance {
     }
 
     /// Whether this instance and `other` belong to the same process.
-    pub fn has_process_of(&self, other: &Instance) -> bool {
+    pub fn is_same_process_as(&self, other: &Instance) -> bool {
         match (self.process_id, other.process_id) {
             (None, None) => self.id == other.id,
             (ours, theirs) => ours == theirs,
@@ -338,7 +338,7 @@ impl Instance {
     }
 
     /// Whether the instance comes from this source.
-    pub fn is_of_source(&self, source: &SourceName) -> bool {
+    pub fn is_from_source(&self, source: &SourceName) -> bool {
         self.origin()
             .is_some_and(|origin| origin.from.source == *source)
     }

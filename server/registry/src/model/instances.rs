@@ -29,7 +29,7 @@ impl Instances {
     }
 
     /// The instances of one group.
-    pub(crate) fn of_group(&self, group: &GroupName) -> Instances {
+    pub(crate) fn for_group(&self, group: &GroupName) -> Instances {
         let sorted: Vec<_> = self
             .sorted
             .iter()

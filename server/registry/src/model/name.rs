@@ -93,7 +93,7 @@ impl ServiceName {
 
     /// Splits a name of the form `GROUP.SERVICE`. Only the name of the group may have dots. It is
     /// in lower case: see [`GroupName::eq_ignore_case`].
-    pub fn as_group_of_service(&self) -> Option<(GroupName, ServiceName)> {
+    pub fn split_group(&self) -> Option<(GroupName, ServiceName)> {
         let (group, service) = self.as_str().rsplit_once('.')?;
         let service = ServiceName::parse(service).ok()?;
         Some((GroupName::parse(group).ok()?, service))
@@ -101,7 +101,7 @@ impl ServiceName {
 
     /// The name by which callers reach one group of this service, regardless of
     /// its weight. `None` if the name is too long.
-    pub fn of_group(&self, group: &GroupName) -> Option<ServiceName> {
+    pub fn for_group(&self, group: &GroupName) -> Option<ServiceName> {
         ServiceName::parse_ignoring_case(&format!("{group}.{self}")).ok()
     }
 }
@@ -148,7 +148,7 @@ pub(crate) fn check_name(
 
 /// The service that a caller is part of, and its group if it is known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PartOf {
+pub struct CallerService {
     /// The caller's own service.
     pub service: ServiceName,
     /// The caller's own release.
@@ -156,7 +156,7 @@ pub struct PartOf {
 }
 
 /// Writes `SERVICE` or `SERVICE/GROUP`.
-impl std::fmt::Display for PartOf {
+impl std::fmt::Display for CallerService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.group {
             Some(group) => write!(f, "{}/{group}", self.service),
@@ -166,7 +166,7 @@ impl std::fmt::Display for PartOf {
 }
 
 /// Parses `SERVICE` or `SERVICE/GROUP`.
-impl std::str::FromStr for PartOf {
+impl std::str::FromStr for CallerService {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {

@@ -48,9 +48,9 @@ pub enum Outcome {
     /// The outcome of `ExpireLeases`.
     LeasesExpired(ExpiryResult),
     /// The outcome of `Shift`.
-    Shifted(Routed),
+    Shifted(RouteUpdate),
     /// The outcome of `Rollback`.
-    RolledBack(Routed),
+    RolledBack(RouteUpdate),
     /// The outcome of `Teardown`.
     TornDown {
         /// The service's revision.
@@ -92,7 +92,7 @@ pub enum Outcome {
         /// Whether a start found the rollout, instead of creating it.
         joined: bool,
         /// The changes of routes.
-        routed: Routed,
+        routed: RouteUpdate,
     },
     /// The outcome of `SyncInstances`.
     Synced {
@@ -101,7 +101,7 @@ pub enum Outcome {
         /// False if the registry is as before.
         changed: bool,
         /// The instances that the registry does not have, with the reason.
-        refused: Vec<(InstanceId, Rejection)>,
+        rejected: Vec<(InstanceId, Rejection)>,
     },
     /// The outcome of `AllowSource` and `RemoveSource`.
     SourceChanged {
@@ -141,7 +141,7 @@ pub struct ExpiryResult {
 
 /// The outcome of a change of routes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Routed {
+pub struct RouteUpdate {
     /// The revision of the change. When nothing changed, and in a dry run,
     /// the revision of the newest route among the services.
     pub revision: Revision,
@@ -166,27 +166,27 @@ pub enum Effect {
 
 /// The result of a command that was not refused.
 #[derive(Debug)]
-pub(crate) struct Done<O = Outcome> {
+pub(crate) struct Output<O = Outcome> {
     pub(crate) outcome: O,
     pub(crate) events: Vec<Event>,
 }
 
-impl<O> Done<O> {
+impl<O> Output<O> {
     /// A result without events.
     pub(crate) fn without_events(outcome: O) -> Self {
         let events = Vec::new();
         Self { outcome, events }
     }
 
-    pub(crate) fn map<P>(self, f: impl FnOnce(O) -> P) -> Done<P> {
-        Done {
+    pub(crate) fn map<P>(self, f: impl FnOnce(O) -> P) -> Output<P> {
+        Output {
             outcome: f(self.outcome),
             events: self.events,
         }
     }
 }
 
-impl Done<Routed> {
+impl Output<RouteUpdate> {
     /// Adds the changes of other routes at the same revision.
     pub(crate) fn append(&mut self, other: Self) {
         let routed = &mut self.outcome;

@@ -145,10 +145,10 @@ impl<const MIN: u32, const MAX: u32> Span<MIN, MAX> {
         match u32::try_from(millis) {
             Ok(short) if (MIN..=MAX).contains(&short) => Ok(Self(short)),
             _ => {
-                let min = in_words(u64::from(MIN));
-                let max = in_words(u64::from(MAX));
+                let min = format_millis(u64::from(MIN));
+                let max = format_millis(u64::from(MAX));
                 let rule = format!("must be {min} to {max}");
-                Err(Invalid::new(field, in_words(millis), rule))
+                Err(Invalid::new(field, format_millis(millis), rule))
             }
         }
     }
@@ -167,7 +167,7 @@ impl<const MIN: u32, const MAX: u32> Default for Span<MIN, MAX> {
 }
 
 /// Formats a time in the largest unit that gives a whole number.
-fn in_words(millis: u64) -> String {
+fn format_millis(millis: u64) -> String {
     let units = [(u64::from(HOUR_MS), "h"), (u64::from(SECOND_MS), "s")];
     let exact = units.iter().find(|(unit, _)| millis.is_multiple_of(*unit));
     match exact {

@@ -4,7 +4,7 @@
 const QUOTED_BYTES_MAX: usize = 128;
 
 /// The longest name that a client can choose for itself, in bytes.
-const CHOSEN_BYTES_MAX: usize = 64;
+const CLIENT_NAME_BYTES_MAX: usize = 64;
 
 /// Whether a terminal shows this character, and the text around it stays as it is. Control
 /// characters can move the cursor. Others reverse the direction of the text, end the line or are
@@ -48,18 +48,21 @@ pub fn shortened(text: &str, bytes_max: usize) -> String {
 
 /// A name that a client chose for itself, as one word. With spaces it could look like the name of
 /// another client, followed by its identity.
-pub fn chosen_name(text: &str) -> String {
-    shortened(&text.replace(char::is_whitespace, "_"), CHOSEN_BYTES_MAX)
+pub fn sanitize_client_name(text: &str) -> String {
+    shortened(
+        &text.replace(char::is_whitespace, "_"),
+        CLIENT_NAME_BYTES_MAX,
+    )
 }
 
 /// A name for a sentence, in quotes. Otherwise a client could add sentences of its own, with
 /// commands.
 pub fn quoted(name: &str) -> String {
-    let mut shown = shortened(name, QUOTED_BYTES_MAX);
-    if shown.len() < name.len() {
-        shown.push('…');
+    let mut text = shortened(name, QUOTED_BYTES_MAX);
+    if text.len() < name.len() {
+        text.push('…');
     }
-    format!("{shown:?}")
+    format!("{text:?}")
 }
 
 #[cfg(test)]
@@ -77,11 +80,14 @@ mod tests {
     #[test]
     fn chosen_name_is_one_word() {
         assert_eq!(
-            chosen_name("sidecar~10.0.0.7~shop-7"),
+            sanitize_client_name("sidecar~10.0.0.7~shop-7"),
             "sidecar~10.0.0.7~shop-7"
         );
-        assert_eq!(chosen_name("shop-7 of\u{a0}ann\u{3164}b"), "shop-7_of_annb");
-        assert_eq!(chosen_name(&"a".repeat(65)).len(), 64);
+        assert_eq!(
+            sanitize_client_name("shop-7 of\u{a0}ann\u{3164}b"),
+            "shop-7_of_annb"
+        );
+        assert_eq!(sanitize_client_name(&"a".repeat(65)).len(), 64);
     }
 
     #[test]

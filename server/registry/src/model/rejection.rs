@@ -15,12 +15,12 @@ use crate::model::notice::{NextStep, Verb};
 use crate::model::revision::Revision;
 use crate::model::source::{SourceName, SourceNamespace};
 use crate::model::text::Identity;
-use crate::plural::counted;
+use crate::plural::pluralize;
 
 pub use crate::model::validation_error::Invalid;
-pub use deploy::DeployRefusal;
-pub use rollout::RolloutRefusal;
-pub use too_few_ready::{Needed, TooFewReady};
+pub use deploy::DeployRejection;
+pub use rollout::RolloutRejection;
+pub use too_few_ready::{Requirement, TooFewReady};
 
 /// Why a command changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -35,11 +35,11 @@ pub enum Rejection {
 
     /// A rollout forbids the command, or a command about a rollout is not possible.
     #[error(transparent)]
-    Rollout(#[from] RolloutRefusal),
+    Rollout(#[from] RolloutRejection),
 
     /// A step of a deploy is out of order, or conflicts with another deploy.
     #[error(transparent)]
-    Deploy(#[from] DeployRefusal),
+    Deploy(#[from] DeployRejection),
 
     /// The route has another revision than the request expects.
     #[error(
@@ -76,15 +76,15 @@ pub enum Rejection {
     /// A canary needs another group that takes the rest.
     #[error(
         "group {group} cannot share the calls of service {service}: no other group with weight {}",
-        if *.ready_matters { "has a ready instance" } else { "exists" }
+        if *.requires_ready { "has a ready instance" } else { "exists" }
     )]
-    NothingToShareWith {
+    NoOtherGroup {
         /// The service.
         service: ServiceName,
         /// The canary.
         group: GroupName,
         /// Whether other groups have weight, but no ready instance.
-        ready_matters: bool,
+        requires_ready: bool,
     },
 
     /// The group is being torn down. It accepts no instances and no weight.
@@ -137,21 +137,21 @@ pub enum Rejection {
 
     /// The change would leave the service without a ready instance.
     #[error(
-        "without {what}, service {service} has no ready instance, and all its calls fail unless they can go to another region. Start other instances first"
+        "without {description}, service {service} has no ready instance, and all its calls fail unless they can go to another region. Start other instances first"
     )]
     LastReady {
         /// The service.
         service: ServiceName,
         /// The instances that would leave, for example "instance i1".
-        what: String,
+        description: String,
     },
 
     /// The rollback has no route to restore, or it is not certain which route
     /// is the right one.
-    #[error("{why}. Nothing was changed")]
-    NoWayBack {
+    #[error("{cause}. Nothing was changed")]
+    RollbackBlocked {
         /// Why no route is restored.
-        why: NoWayBack,
+        cause: RollbackBlocked,
         /// What an operator may do instead.
         choices: Vec<NextStep>,
     },
@@ -176,7 +176,7 @@ pub enum Rejection {
     /// A group of the route to restore is gone.
     #[error(
         "cannot restore the route of revision {revision} of service {service}: its group {group} {}",
-        .how
+        .reason
     )]
     GroupGone {
         /// The service.
@@ -186,7 +186,7 @@ pub enum Rejection {
         /// The group.
         group: GroupName,
         /// What happened to the group.
-        how: Gone,
+        reason: GoneReason,
     },
 
     /// The request id belongs to another request.
@@ -216,22 +216,22 @@ pub enum Rejection {
 
     /// The request was delayed, and applying it now could undo a newer change.
     #[error(
-        "the request to {what} was overtaken by a newer change, and had no effect; retry it if it's still needed"
+        "the request to {description} was overtaken by a newer change, and had no effect; retry it if it's still needed"
     )]
     Overtaken {
         /// A description of the request.
-        what: String,
+        description: String,
     },
 
     /// A repeated request was carried out before, and a later change has undone it.
     #[error(
-        "request {request_id:?} ({what}) was carried out before, and a later change has undone it. Nothing was changed now. To do it again, use a new id"
+        "request {request_id:?} ({description}) was carried out before, and a later change has undone it. Nothing was changed now. To do it again, use a new id"
     )]
     Undone {
         /// The id.
         request_id: String,
         /// A description of the request.
-        what: String,
+        description: String,
     },
 
     /// The registry does not know all requests that were answered since this
@@ -247,12 +247,12 @@ pub enum Rejection {
     },
 
     /// A limit of the registry is reached.
-    #[error("{what} has reached the limit of {bound}: {remedy}")]
+    #[error("{description} has reached the limit of {limit}: {remedy}")]
     Full {
         /// The quantity that reached its limit.
-        what: String,
+        description: String,
         /// The limit.
-        bound: u64,
+        limit: u64,
         /// What the user can do.
         remedy: String,
         /// The action that carries out the remedy, if there is one.
@@ -261,7 +261,7 @@ pub enum Rejection {
 
     /// A service to forget has instances.
     #[error(
-        "service {service} has {}. Only a service without instances can be forgotten", counted(.instances, "instance")
+        "service {service} has {}. Only a service without instances can be forgotten", pluralize(.instances, "instance")
     )]
     InUse {
         /// The service.
@@ -274,7 +274,7 @@ pub enum Rejection {
     #[error(
         "service {0} was in use after this request started. Repeat it if you still want to forget the service"
     )]
-    UsedMeanwhile(ServiceName),
+    ConcurrentUse(ServiceName),
 
     /// The service belongs to other namespaces, or existed before.
     #[error(
@@ -302,7 +302,7 @@ pub enum Rejection {
 
     /// The leader that accepted the stream of a source was replaced.
     #[error("another replica has become leader: send the instances to it")]
-    OtherLeader,
+    LeaderChanged,
 
     /// Operators cannot revoke their own identity.
     #[error("{0} is your own identity: another operator must revoke it")]
@@ -326,14 +326,14 @@ pub enum Rejection {
 
     /// The request was refused before, and is still refused.
     #[error("{}", .0.reason)]
-    Repeated(Refusal),
+    Replayed(StoredRejection),
 }
 
 /// What a client can do about a rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusalKind {
+pub enum RejectionKind {
     /// Change the state first, or override the guard.
-    Refused,
+    Rejected,
     /// Correct the request.
     Invalid,
     /// Ask for something that exists.
@@ -348,9 +348,9 @@ pub enum RefusalKind {
 
 /// A rejection as the registry remembers it for repeated requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct StoredRejection {
     /// What the client can do.
-    pub kind: RefusalKind,
+    pub kind: RejectionKind,
     /// The text of the rejection.
     pub reason: String,
     /// See [`Rejection::overrides`].
@@ -367,69 +367,71 @@ impl Rejection {
             Self::RuleWithoutInstance { .. }
             | Self::GroupHasWeight { only: true, .. }
             | Self::LastReady { .. }
-            | Self::NoWayBack {
-                why: NoWayBack::NoneReady { .. } | NoWayBack::NewerRelease { .. },
+            | Self::RollbackBlocked {
+                cause: RollbackBlocked::NoneReady { .. } | RollbackBlocked::NewerRelease { .. },
                 ..
             }
-            | Self::Deploy(DeployRefusal::BakeNotPassed { .. })
-            | Self::Rollout(RolloutRefusal::RaisesCanary { .. } | RolloutRefusal::NotReady(_)) => {
+            | Self::Deploy(DeployRejection::BakeNotPassed { .. })
+            | Self::Rollout(
+                RolloutRejection::RaisesCanary { .. } | RolloutRejection::NotReady(_),
+            ) => {
                 vec!["force"]
             }
             Self::RolledBack { .. }
             | Self::Deploy(
-                DeployRefusal::AlreadyReplaced { .. } | DeployRefusal::Withdrawn { .. },
+                DeployRejection::AlreadyReplaced { .. } | DeployRejection::Withdrawn { .. },
             ) => {
                 vec!["retry"]
             }
-            Self::Rollout(RolloutRefusal::Other { .. })
-            | Self::Deploy(DeployRefusal::OtherCanary { .. }) => vec!["replace"],
-            Self::Repeated(refusal) => refusal.overrides.iter().map(String::as_str).collect(),
+            Self::Rollout(RolloutRejection::Other { .. })
+            | Self::Deploy(DeployRejection::OtherCanary { .. }) => vec!["replace"],
+            Self::Replayed(rejection) => rejection.overrides.iter().map(String::as_str).collect(),
             _ => Vec::new(),
         }
     }
 
     /// What a client can do about this rejection.
-    pub fn kind(&self) -> RefusalKind {
+    pub fn kind(&self) -> RejectionKind {
         match self {
-            Self::Invalid(_) => RefusalKind::Invalid,
-            Self::NotFound(_) | Self::NotInHistory { .. } => RefusalKind::NotFound,
-            Self::Full { .. } => RefusalKind::Full,
+            Self::Invalid(_) => RejectionKind::Invalid,
+            Self::NotFound(_) | Self::NotInHistory { .. } => RejectionKind::NotFound,
+            Self::Full { .. } => RejectionKind::Full,
             Self::RevisionMismatch { .. }
             | Self::Superseded { .. }
             | Self::Undone { .. }
             | Self::Overtaken { .. }
-            | Self::OtherLeader
-            | Self::StartedTooEarly { .. } => RefusalKind::Outdated,
+            | Self::LeaderChanged
+            | Self::StartedTooEarly { .. } => RejectionKind::Outdated,
             Self::TooFewReady(_)
             | Self::RuleWithoutInstance { .. }
-            | Self::NoWayBack {
-                why: NoWayBack::NoneReady { .. },
+            | Self::RollbackBlocked {
+                cause: RollbackBlocked::NoneReady { .. },
                 ..
-            } => RefusalKind::NotReady,
-            Self::NothingToShareWith { .. }
+            } => RejectionKind::NotReady,
+            Self::NoOtherGroup { .. }
             | Self::GroupRetiring { .. }
             | Self::GroupRemote(_)
             | Self::RolledBack { .. }
             | Self::GroupHasWeight { .. }
             | Self::LastReady { .. }
-            | Self::NoWayBack { .. }
+            | Self::RollbackBlocked { .. }
             | Self::GroupGone { .. }
             | Self::InUse { .. }
-            | Self::UsedMeanwhile(_)
+            | Self::ConcurrentUse(_)
             | Self::NamespaceNotAllowed { .. }
             | Self::IdTaken { .. }
             | Self::OwnIdentity(_)
             | Self::Revoked(_)
             | Self::ClusterVersion { .. }
             | Self::Deploy(_)
-            | Self::RequestIdReused { .. } => RefusalKind::Refused,
-            Self::Rollout(refusal) => refusal.kind(),
-            Self::Repeated(refusal) => refusal.kind,
+            | Self::RequestIdReused { .. } => RejectionKind::Rejected,
+            Self::Rollout(rejection) => rejection.kind(),
+            Self::Replayed(rejection) => rejection.kind,
         }
     }
 }
 
-impl From<&Rejection> for Refusal {
+impl From<&Rejection> for StoredRejection {
     fn from(rejection: &Rejection) -> Self {
         Self {
             kind: rejection.kind(),
@@ -446,7 +448,7 @@ impl From<&Rejection> for Refusal {
 
 /// Why a rollback restores no route.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum NoWayBack {
+pub enum RollbackBlocked {
     /// No canary, shift or switch is known that moved traffic to another group.
     #[error("the registry knows no earlier route of service {0}")]
     FirstRoute(ServiceName),
@@ -566,7 +568,7 @@ pub enum Missing {
 
 /// What happened to a group of an earlier route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gone {
+pub enum GoneReason {
     /// The group is being torn down.
     Retiring,
     /// The group was torn down, or removed because there were too many groups.
@@ -575,12 +577,12 @@ pub enum Gone {
     Replaced(Revision),
 }
 
-impl fmt::Display for Gone {
+impl fmt::Display for GoneReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Gone::Retiring => f.write_str("is being torn down"),
-            Gone::Forgotten => f.write_str("was torn down"),
-            Gone::Replaced(revision) => write!(
+            GoneReason::Retiring => f.write_str("is being torn down"),
+            GoneReason::Forgotten => f.write_str("was torn down"),
+            GoneReason::Replaced(revision) => write!(
                 f,
                 "was torn down (a new group got its name at revision {revision})"
             ),

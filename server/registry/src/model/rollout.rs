@@ -66,10 +66,10 @@ pub struct Rollout {
     pub has_shipped: bool,
     /// Whether an operator has promoted the rollout although it had stopped for a worse service.
     /// The rollout then no longer steps back for that cause.
-    pub is_service_overruled: bool,
+    pub is_service_hold_overridden: bool,
     /// Whether an operator has promoted the rollout although it had stopped for a suspected canary.
     /// The rollout then no longer steps back for that cause.
-    pub is_suspicion_overruled: bool,
+    pub is_suspicion_overridden: bool,
     /// The start of the current step, in milliseconds since the Unix epoch.
     pub step_started_at_ms: u64,
     /// The end of the output of a deploy job's last check.
@@ -222,11 +222,11 @@ impl Rollout {
 
     /// Whether the leader has work to do for the rollout: an analysis or a teardown.
     pub fn is_open(&self) -> bool {
-        self.is_judged() || self.awaits_teardown
+        self.is_under_analysis() || self.awaits_teardown
     }
 
     /// Whether the leader still analyses the rollout, which is live, or is done and can step back.
-    pub fn is_judged(&self) -> bool {
+    pub fn is_under_analysis(&self) -> bool {
         self.is_live() || self.can_step_back
     }
 

@@ -64,9 +64,9 @@ impl Weights {
         }
 
         checked.sort_by(|a, b| a.0.cmp(&b.0));
-        if let Some(twice) = checked.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+        if let Some(duplicate) = checked.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             let rule = "must name each group once";
-            return Err(Invalid::new("weights", &twice[0].0, rule));
+            return Err(Invalid::new("weights", &duplicate[0].0, rule));
         }
 
         let sum: u32 = checked.iter().map(|(_, weight)| weight.get()).sum();
@@ -78,7 +78,7 @@ impl Weights {
     }
 
     /// Gives all traffic to one group.
-    pub fn whole(group: GroupName) -> Self {
+    pub fn single(group: GroupName) -> Self {
         Self(vec![(group, BasisPoints(WHOLE as u16))])
     }
 
@@ -116,10 +116,10 @@ impl Weights {
         Some(Self(weights))
     }
 
-    /// These weights without the groups for which `keeps` is false. Their shares go to the other
+    /// These weights without the groups for which `should_keep` is false. Their shares go to the other
     /// groups in proportion. `None` if no group is left.
-    pub(crate) fn keep(&self, keeps: impl Fn(&GroupName) -> bool) -> Option<Self> {
-        let kept = self.scaled(keeps, WHOLE);
+    pub(crate) fn keep(&self, should_keep: impl Fn(&GroupName) -> bool) -> Option<Self> {
+        let kept = self.scaled(should_keep, WHOLE);
         (!kept.is_empty()).then_some(Self(kept))
     }
 
@@ -154,12 +154,12 @@ impl Weights {
     /// The weights of some groups, scaled so that they sum to `sum`.
     fn scaled(
         &self,
-        keeps: impl Fn(&GroupName) -> bool,
+        should_keep: impl Fn(&GroupName) -> bool,
         sum: u32,
     ) -> Vec<(GroupName, BasisPoints)> {
         let mut kept: Vec<(GroupName, u32)> = self
             .iter()
-            .filter(|(name, _)| keeps(name))
+            .filter(|(name, _)| should_keep(name))
             .map(|(name, weight)| (name.clone(), weight))
             .collect();
         apportion(&mut kept, sum);
@@ -193,10 +193,10 @@ pub struct Route {
 
 impl Route {
     /// A route that gives all calls to one group, without rules.
-    pub fn whole(group: GroupName, policy: RoutePolicy) -> Self {
+    pub fn single(group: GroupName, policy: RoutePolicy) -> Self {
         Self {
             bucket_order: vec![group.clone()],
-            weights: Weights::whole(group),
+            weights: Weights::single(group),
             policy,
             rules: Rules::default(),
         }
@@ -231,10 +231,10 @@ impl Route {
         }
     }
 
-    /// This route without the rules to the groups for which `keeps` is false.
-    pub(crate) fn keep_rules(&self, keeps: impl Fn(&GroupName) -> bool) -> Self {
+    /// This route without the rules to the groups for which `should_keep` is false.
+    pub(crate) fn keep_rules(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
         Self {
-            rules: self.rules.keep(keeps),
+            rules: self.rules.keep(should_keep),
             ..self.clone()
         }
     }
@@ -252,12 +252,12 @@ impl Route {
     }
 
     /// Whether `bucket_order` has each group with weight once, and no other group.
-    pub(crate) fn is_ordered_right(&self) -> bool {
+    pub(crate) fn has_valid_bucket_order(&self) -> bool {
         self.weights.bucket_order(&self.bucket_order) == self.bucket_order
     }
 
     /// Whether the weights, the rules and the policy are equal. The bucket order may differ.
-    pub(crate) fn asks_the_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
         self.weights == other.weights && self.rules == other.rules && self.policy == other.policy
     }
 }

@@ -98,7 +98,7 @@ impl Rules {
     }
 
     /// Whether a rule sends calls to this group.
-    pub fn names(&self, group: &GroupName) -> bool {
+    pub fn targets(&self, group: &GroupName) -> bool {
         self.groups().any(|name| name == group)
     }
 
@@ -107,9 +107,9 @@ impl Rules {
         self.iter().map(|rule| &rule.group)
     }
 
-    /// These rules without those to the groups for which `keeps` is false.
-    pub(crate) fn keep(&self, keeps: impl Fn(&GroupName) -> bool) -> Self {
-        let kept = self.iter().filter(|rule| keeps(&rule.group));
+    /// These rules without those to the groups for which `should_keep` is false.
+    pub(crate) fn keep(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
+        let kept = self.iter().filter(|rule| should_keep(&rule.group));
         Self(kept.cloned().collect())
     }
 

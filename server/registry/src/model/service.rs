@@ -6,7 +6,6 @@ pub(crate) mod rollback_point;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::model::answered_request::AnsweredRequest;
 use crate::model::command::{Change, KnownRoute};
 use crate::model::drain::Drain;
 use crate::model::event::Event;
@@ -16,6 +15,7 @@ use crate::model::instance::{Instance, Status};
 use crate::model::instances::Instances;
 use crate::model::limits::{GROUPS_MAX, HISTORY_MAX};
 use crate::model::name::{GroupName, InstanceId, ServiceName};
+use crate::model::request_record::RequestRecord;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::rollback_point::LastRaise;
@@ -55,7 +55,7 @@ pub struct Service {
     /// The drains by operators, by instance id.
     pub(crate) drains: BTreeMap<InstanceId, Drain>,
     /// Answered requests of operators, oldest first.
-    pub(crate) requests: VecDeque<Arc<AnsweredRequest>>,
+    pub(crate) requests: VecDeque<Arc<RequestRecord>>,
     /// The revision after which `requests` is complete. Earlier requests may have been dropped.
     pub(crate) requests_since: Revision,
     /// See [`ServiceView::address_reuse`].
@@ -253,7 +253,7 @@ impl Service {
 
     /// The group to remove if there is no room for another one: the oldest
     /// group that has no weight, no rules and no instances.
-    pub(crate) fn forgettable(&self) -> Option<&GroupName> {
+    pub(crate) fn evictable_group(&self) -> Option<&GroupName> {
         self.groups
             .values()
             .filter(|group| group.instances == 0 && !self.is_in_route(&group.name))
@@ -379,12 +379,12 @@ impl Service {
             restored: new.restored,
         });
 
-        self.note_raise(&entry);
+        self.record_raise(&entry);
         self.update_groups(&new.route);
 
         // When the calls of a single group are first split, the capacity of that group is what the
         // whole load needs. It stays the baseline until one group has all calls again.
-        self.baseline = match (self.carrying_alone(), new.route.weights.only()) {
+        self.baseline = match (self.sole_active_group(), new.route.weights.only()) {
             (_, Some(_)) => None,
             (Some(alone), None) => Some(self.ready_capacity(alone)),
             (None, None) => self.baseline,
@@ -413,7 +413,7 @@ impl Service {
 
             if route.weights.get(name) > 0 {
                 group.had_weight = true;
-            } else if route.rules.names(name) {
+            } else if route.rules.targets(name) {
                 group.suspended_rollback = rollback;
             } else {
                 group.rolled_back_by = rollback;
@@ -423,11 +423,11 @@ impl Service {
 
     /// Records a change by an operator that leaves the route as it is. Returns the entry of the
     /// history, if the service has a route.
-    pub(crate) fn note(
+    pub(crate) fn record_change(
         &mut self,
         at: Revision,
         kind: ChangeKind,
-        what: String,
+        description: String,
         change: &Change,
     ) -> Option<Arc<RouteChange>> {
         let route = self.route.as_ref()?;
@@ -440,7 +440,7 @@ impl Service {
             reason: change.reason.clone(),
             request_id: change.request_id.clone(),
             kind,
-            subject: Some(what),
+            subject: Some(description),
             before: None,
             after: Arc::clone(route),
             before_origin: None,
@@ -484,7 +484,7 @@ impl Service {
     }
 
     /// The group that has all traffic, if there is one.
-    fn carrying_alone(&self) -> Option<&GroupName> {
+    fn sole_active_group(&self) -> Option<&GroupName> {
         self.route.as_ref()?.weights.only()
     }
 
@@ -508,7 +508,7 @@ impl Service {
         let reported = self.reported_route()?;
         let tallies = self.tally();
         let mut weights = self.route.as_ref()?.weights.iter();
-        let is_served = weights.all(|(name, _)| self.can_take_requests(name, &tallies));
+        let is_served = weights.all(|(name, _)| self.can_serve(name, &tallies));
         (!is_served).then(|| Arc::new(reported))
     }
 
@@ -519,10 +519,10 @@ impl Service {
         let newest = self.known_route.as_ref()?;
 
         let tallies = self.tally();
-        let can_take_requests = |name: &GroupName| self.can_take_requests(name, &tallies);
+        let can_serve = |name: &GroupName| self.can_serve(name, &tallies);
 
-        let weights = newest.weights.keep(can_take_requests)?;
-        let reported = newest.route().keep_rules(can_take_requests).next(weights);
+        let weights = newest.weights.keep(can_serve)?;
+        let reported = newest.route().keep_rules(can_serve).next(weights);
 
         // The report adds nothing if it equals the restored route, either as it was reported or
         // without the groups that cannot take calls.
@@ -534,7 +534,7 @@ impl Service {
     }
 
     /// Whether a group has a ready instance, and is neither rolled back nor being torn down.
-    fn can_take_requests(&self, name: &GroupName, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+    fn can_serve(&self, name: &GroupName, tallies: &BTreeMap<GroupName, Tally>) -> bool {
         let is_excluded = |group: &Group| group.retiring || group.rolled_back_by.is_some();
         !self.group(name).is_some_and(is_excluded)
             && tallies.get(name).is_some_and(|tally| tally.ready > 0)

@@ -97,7 +97,7 @@ impl fmt::Display for Origin {
 /// The namespaces that may have instances of one service, sorted. It stays when the last one is
 /// denied, so that the service is not new again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Allowed {
+pub(crate) struct AllowedNamespaces {
     pub(crate) namespaces: Vec<SourceNamespace>,
     /// Whether an operator has allowed or denied a namespace. Reports of sources then add no
     /// namespace.

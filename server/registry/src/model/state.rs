@@ -15,7 +15,7 @@ use crate::model::cluster_changes::ClusterState;
 use crate::model::name::ServiceName;
 use crate::model::revision::{Position, Revision};
 use crate::model::service::Service;
-use crate::model::state::address_index::Addresses;
+use crate::model::state::address_index::AddressIndex;
 use crate::model::state::cluster_version::FIRST;
 use crate::model::state::outcome_hash::OutcomeHash;
 use crate::model::state::rollouts::Rollouts;
@@ -32,7 +32,7 @@ pub struct Registry {
     /// an instance back, without a tombstone for each one.
     pub(crate) newest_ended_lease: Revision,
     pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
-    pub(crate) addresses: Addresses,
+    pub(crate) addresses: AddressIndex,
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) rollouts: Rollouts,
 }
@@ -45,7 +45,7 @@ impl Default for Registry {
             outcome_hash: OutcomeHash::default(),
             newest_ended_lease: Revision::default(),
             services: OrdMap::new(),
-            addresses: Addresses::default(),
+            addresses: AddressIndex::default(),
             cluster: Arc::default(),
             rollouts: Rollouts::default(),
         }
@@ -110,7 +110,7 @@ impl Registry {
     }
 
     /// The registrations of each address.
-    pub(crate) fn addresses(&self) -> &Addresses {
+    pub(crate) fn addresses(&self) -> &AddressIndex {
         &self.addresses
     }
 
@@ -118,14 +118,17 @@ impl Registry {
     pub(crate) fn service_with_addresses(
         &mut self,
         name: &ServiceName,
-    ) -> Option<(&mut Service, &mut Addresses)> {
+    ) -> Option<(&mut Service, &mut AddressIndex)> {
         let service = self.services.get_mut(name).map(Arc::make_mut)?;
         Some((service, &mut self.addresses))
     }
 
     /// Like [`Self::service_with_addresses`], but creates the service if it
     /// does not exist.
-    pub(crate) fn service_or_new(&mut self, name: &ServiceName) -> (&mut Service, &mut Addresses) {
+    pub(crate) fn service_or_new(
+        &mut self,
+        name: &ServiceName,
+    ) -> (&mut Service, &mut AddressIndex) {
         let now = self.applied.revision();
         let service = self
             .services

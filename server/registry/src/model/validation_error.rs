@@ -5,7 +5,7 @@ use std::fmt;
 use thiserror::Error;
 
 /// The maximum length of the value in an error, in bytes.
-const SHOWN_BYTES_MAX: usize = 80;
+const DISPLAY_BYTES_MAX: usize = 80;
 
 /// A value that breaks a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -46,11 +46,11 @@ impl Invalid {
 
 /// Shortens a value for an error message.
 fn shorten(value: &str) -> String {
-    if value.len() <= SHOWN_BYTES_MAX {
+    if value.len() <= DISPLAY_BYTES_MAX {
         return value.to_owned();
     }
 
-    let mut end = SHOWN_BYTES_MAX;
+    let mut end = DISPLAY_BYTES_MAX;
     while !value.is_char_boundary(end) {
         end -= 1;
     }

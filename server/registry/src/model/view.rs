@@ -51,18 +51,18 @@ pub struct ServiceView {
 impl ServiceView {
     /// The view for callers that use the name `GROUP.SERVICE`. It has only this
     /// group, with all weight, and no rules. Case is ignored. `None` if the group does not exist.
-    pub fn of_group(&self, group: &GroupName) -> Option<ServiceView> {
+    pub fn for_group(&self, group: &GroupName) -> Option<ServiceView> {
         let mut names = self.groups.iter().map(|(name, _)| name);
         let group = names.find(|name| name.eq_ignore_case(group))?;
-        let route = Route::whole(group.clone(), self.route.policy);
+        let route = Route::single(group.clone(), self.route.policy);
         Some(ServiceView {
-            service: self.service.of_group(group)?,
+            service: self.service.for_group(group)?,
             group_of: Some(self.service.clone()),
             route: Arc::new(route),
             fallback_route: None,
             canary: None,
             groups: vec![(group.clone(), GroupState::Active)],
-            instances: self.instances.of_group(group),
+            instances: self.instances.for_group(group),
             ..self.clone()
         })
     }

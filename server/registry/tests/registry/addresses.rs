@@ -13,7 +13,7 @@ use trimtab_registry::revision::Revision;
 use crate::world::*;
 
 /// An instance of group v1. All these instances have the same address.
-fn at_one_address(id: &str, process_id: u32) -> InstanceSpec {
+fn shared_address_spec(id: &str, process_id: u32) -> InstanceSpec {
     InstanceSpec {
         address: Address::parse("10.0.0.1:80").unwrap(),
         process_id: NonZeroU32::new(process_id),
@@ -21,29 +21,38 @@ fn at_one_address(id: &str, process_id: u32) -> InstanceSpec {
     }
 }
 
-fn register_there(world: &mut World, of: &str, id: &str, process_id: u32) -> LeaseKey {
-    let command = register_spec(of, at_one_address(id, process_id));
-    world.ask(&command).unwrap();
-    world.lease(of, id)
+fn register_at_shared_address(
+    world: &mut World,
+    service_name: &str,
+    id: &str,
+    process_id: u32,
+) -> LeaseKey {
+    let command = register_spec(service_name, shared_address_spec(id, process_id));
+    world.apply(&command).unwrap();
+    world.lease(service_name, id)
 }
 
-fn address_reuse(world: &World, of: &str) -> Revision {
-    world.registry.view(&service(of)).unwrap().address_reuse
+fn address_reuse(world: &World, service_name: &str) -> Revision {
+    world
+        .registry
+        .view(&service(service_name))
+        .unwrap()
+        .address_reuse
 }
 
 #[test]
 fn reused_address_is_taken_from_instance_that_becomes_suspect() {
     let mut world = World::default();
-    let old = register_there(&mut world, "old", "a", 1);
-    register_there(&mut world, "new", "b", 2);
-    let asked = Event::AddressReused { key: old.clone() };
-    assert!(world.events.contains(&asked), "{:?}", world.events);
+    let old = register_at_shared_address(&mut world, "old", "a", 1);
+    register_at_shared_address(&mut world, "new", "b", 2);
+    let request = Event::AddressReused { key: old.clone() };
+    assert!(world.events.contains(&request), "{:?}", world.events);
     assert_eq!(
         world.registry.with_reused_address(),
         std::slice::from_ref(&old)
     );
     assert_eq!(world.status("old", "a"), Some(Status::Ready));
-    world.ask(&suspect(vec![old.clone()])).unwrap();
+    world.apply(&suspect(vec![old.clone()])).unwrap();
     let revision = world.registry.applied().revision();
     assert_eq!(world.status("old", "a"), None);
     assert_eq!(world.status("new", "b"), Some(Status::Ready));
@@ -61,14 +70,14 @@ fn reused_address_is_taken_from_instance_that_becomes_suspect() {
 #[test]
 fn instance_that_serves_tls_loses_its_address_only_to_its_own_identity() {
     let mut world = World::default();
-    let mut register = |of: &str, id: &str, process_id| {
-        let identity = format!("spiffe://trimtab/service/{of}");
+    let mut register = |service_name: &str, id: &str, process_id| {
+        let identity = format!("spiffe://trimtab/service/{service_name}");
         let spec = InstanceSpec {
             tls_identity: Some(TlsIdentity::parse(&identity).unwrap()),
-            ..at_one_address(id, process_id)
+            ..shared_address_spec(id, process_id)
         };
-        world.ask(&register_spec(of, spec)).unwrap();
-        world.lease(of, id)
+        world.apply(&register_spec(service_name, spec)).unwrap();
+        world.lease(service_name, id)
     };
     let old = register("catalog", "a", 1);
     register("cart", "b", 2);
@@ -78,37 +87,37 @@ fn instance_that_serves_tls_loses_its_address_only_to_its_own_identity() {
         std::slice::from_ref(&old)
     );
     let cart = world.lease("cart", "b");
-    world.ask(&suspect(vec![old, cart])).unwrap();
+    world.apply(&suspect(vec![old, cart])).unwrap();
     assert_eq!(world.status("catalog", "a"), None);
     assert_eq!(world.status("cart", "b"), Some(Status::Suspect));
 }
 
 #[test]
 fn instance_loses_its_address_to_another_service_only_if_the_client_may_take_it() {
-    for (of, may_take_address, is_taken) in [
+    for (service_name, may_take_address, is_taken) in [
         ("cart", false, false),
         ("cart", true, true),
         ("catalog", false, true),
     ] {
         let mut world = World::default();
-        let old = register_there(&mut world, "catalog", "a", 1);
+        let old = register_at_shared_address(&mut world, "catalog", "a", 1);
         let spec = InstanceSpec {
             may_take_address,
-            ..at_one_address("b", 2)
+            ..shared_address_spec("b", 2)
         };
-        world.ask(&register_spec(of, spec)).unwrap();
-        let asked = Event::AddressReused { key: old.clone() };
-        assert_eq!(world.events.contains(&asked), is_taken);
+        world.apply(&register_spec(service_name, spec)).unwrap();
+        let request = Event::AddressReused { key: old.clone() };
+        assert_eq!(world.events.contains(&request), is_taken);
         // Otherwise each service could cause alarms of all others.
         let conflicts = world.registry.address_conflicts(&service("catalog"));
         assert_eq!(conflicts.len(), usize::from(is_taken));
         assert_eq!(world.registry.unproven_claims(&service("catalog")), []);
-        let conflicts = world.registry.address_conflicts(&service(of));
+        let conflicts = world.registry.address_conflicts(&service(service_name));
         let holder = conflicts[0]
             .holder()
             .map(|(_, instance)| instance.id().as_str());
         assert_eq!(holder, Some(if is_taken { "b" } else { "a" }));
-        world.ask(&suspect(vec![old])).unwrap();
+        world.apply(&suspect(vec![old])).unwrap();
         let expected = (!is_taken).then_some(Status::Suspect);
         assert_eq!(world.status("catalog", "a"), expected);
         let claims = world.registry.unproven_claims(&service("catalog"));
@@ -119,11 +128,11 @@ fn instance_loses_its_address_to_another_service_only_if_the_client_may_take_it(
 #[test]
 fn reused_address_is_taken_from_suspect_instance_by_registration() {
     let mut world = World::with(&[("v1", 1)]);
-    let old = register_there(&mut world, "s", "a", 1);
-    world.ask(&suspect(vec![old.clone()])).unwrap();
+    let old = register_at_shared_address(&mut world, "s", "a", 1);
+    world.apply(&suspect(vec![old.clone()])).unwrap();
     assert_eq!(world.status("s", "a"), Some(Status::Suspect));
     // Both instances belong to one service, so both changes must result in one new view.
-    register_there(&mut world, "s", "b", 2);
+    register_at_shared_address(&mut world, "s", "b", 2);
     assert_eq!(world.status("s", "a"), None);
     let is_change = |event: &&Event| matches!(event, Event::ServiceChanged(_));
     assert_eq!(world.events.iter().filter(is_change).count(), 1);
@@ -133,13 +142,13 @@ fn reused_address_is_taken_from_suspect_instance_by_registration() {
 #[test]
 fn newest_registration_of_address_stays_while_it_is_suspect() {
     let mut world = World::default();
-    let old = register_there(&mut world, "old", "a", 1);
-    let new = register_there(&mut world, "new", "b", 2);
-    world.ask(&suspect(vec![new.clone()])).unwrap();
+    let old = register_at_shared_address(&mut world, "old", "a", 1);
+    let new = register_at_shared_address(&mut world, "new", "b", 2);
+    world.apply(&suspect(vec![new.clone()])).unwrap();
     assert_eq!(world.status("new", "b"), Some(Status::Suspect));
     assert_eq!(world.status("old", "a"), Some(Status::Ready));
     // If both instances become SUSPECT, only the old one is removed.
-    world.ask(&suspect(vec![old, new])).unwrap();
+    world.apply(&suspect(vec![old, new])).unwrap();
     assert_eq!(world.status("new", "b"), Some(Status::Suspect));
     assert_eq!(world.status("old", "a"), None);
 }
@@ -147,16 +156,16 @@ fn newest_registration_of_address_stays_while_it_is_suspect() {
 #[test]
 fn process_that_registers_anew_does_not_get_the_address_back() {
     let mut world = World::default();
-    let old = register_there(&mut world, "old", "a", 1);
-    world.ask(&suspect(vec![old.clone()])).unwrap();
-    let new = register_there(&mut world, "new", "b", 2);
+    let old = register_at_shared_address(&mut world, "old", "a", 1);
+    world.apply(&suspect(vec![old.clone()])).unwrap();
+    let new = register_at_shared_address(&mut world, "new", "b", 2);
     assert_eq!(world.status("old", "a"), None);
 
-    let anew = InstanceSpec {
+    let fresh = InstanceSpec {
         first_lease: Some(old.lease),
-        ..at_one_address("a", 1)
+        ..shared_address_spec("a", 1)
     };
-    world.ask(&register_spec("old", anew)).unwrap();
+    world.apply(&register_spec("old", fresh)).unwrap();
     let old = world.lease("old", "a");
     assert_eq!(
         world.registry.with_reused_address(),
@@ -165,7 +174,7 @@ fn process_that_registers_anew_does_not_get_the_address_back() {
     let conflicts = world.registry.address_conflicts(&service("old"));
     let newest = conflicts[0].instances.last().unwrap();
     assert_eq!(newest.1.id(), &new.instance);
-    world.ask(&suspect(vec![new, old])).unwrap();
+    world.apply(&suspect(vec![new, old])).unwrap();
     assert_eq!(world.status("new", "b"), Some(Status::Suspect));
     assert_eq!(world.status("old", "a"), None);
 }
@@ -175,11 +184,11 @@ fn process_keeps_address_that_it_registered_for_several_services() {
     // In the second case, no process id is known, and both registrations have the same instance id.
     for (process, other) in [(7, "b"), (0, "a")] {
         let mut world = World::default();
-        let first = register_there(&mut world, "s", "a", process);
-        register_there(&mut world, "t", other, process);
+        let first = register_at_shared_address(&mut world, "s", "a", process);
+        register_at_shared_address(&mut world, "t", other, process);
         assert_eq!(world.registry.with_reused_address(), []);
         assert_eq!(world.registry.address_conflicts(&service("s")), []);
-        world.ask(&suspect(vec![first])).unwrap();
+        world.apply(&suspect(vec![first])).unwrap();
         assert_eq!(world.status("s", "a"), Some(Status::Suspect));
     }
 }
@@ -187,12 +196,12 @@ fn process_keeps_address_that_it_registered_for_several_services() {
 #[test]
 fn address_of_two_processes_that_send_keepalives_is_a_conflict() {
     let mut world = World::default();
-    register_there(&mut world, "s", "a", 1);
-    register_there(&mut world, "t", "b", 2);
+    register_at_shared_address(&mut world, "s", "a", 1);
+    register_at_shared_address(&mut world, "t", "b", 2);
     world.register("s", "v1", "elsewhere");
     world.register("t", "v1", "elsewhere");
-    for of in ["s", "t"] {
-        let conflicts = world.registry.address_conflicts(&service(of));
+    for service_name in ["s", "t"] {
+        let conflicts = world.registry.address_conflicts(&service(service_name));
         assert_eq!(conflicts.len(), 1);
         let instances = conflicts[0].instances.iter();
         let ids: Vec<&str> = instances
@@ -202,18 +211,18 @@ fn address_of_two_processes_that_send_keepalives_is_a_conflict() {
     }
     // An instance that gets no calls causes no conflict.
     let drained = adjust("s", "a", Adjustment::Drain(None));
-    world.ask(&drained).unwrap();
-    for of in ["s", "t"] {
-        assert_eq!(world.registry.address_conflicts(&service(of)), []);
+    world.apply(&drained).unwrap();
+    for service_name in ["s", "t"] {
+        assert_eq!(world.registry.address_conflicts(&service(service_name)), []);
     }
 }
 
 #[test]
 fn address_is_lost_once_to_all_instances_of_a_registration() {
     let mut world = World::default();
-    let old = ["a", "b", "c"].map(|id| register_there(&mut world, "old", id, 1));
-    let new = ["d", "e", "f"].map(|id| at_one_address(id, 2));
-    world.ask(&register_alike("new", &new)).unwrap();
+    let old = ["a", "b", "c"].map(|id| register_at_shared_address(&mut world, "old", id, 1));
+    let new = ["d", "e", "f"].map(|id| shared_address_spec(id, 2));
+    world.apply(&register_batch("new", &new)).unwrap();
     let is_reuse = |event: &&Event| matches!(event, Event::AddressReused { .. });
     // The registry checks the old instances against at most two of the new ones.
     assert!(world.events.iter().filter(is_reuse).count() <= 2 * old.len());
@@ -224,19 +233,19 @@ fn address_is_lost_once_to_all_instances_of_a_registration() {
 fn service_has_a_limited_number_of_instances_at_one_address() {
     let mut world = World::default();
     let specs: Vec<_> = (0..=INSTANCES_PER_ADDRESS_MAX)
-        .map(|number| at_one_address(&format!("i{number}"), 1))
+        .map(|number| shared_address_spec(&format!("i{number}"), 1))
         .collect();
-    let refused = world.ask(&register_alike("s", &specs)).unwrap_err();
-    assert!(matches!(refused, Rejection::Full { .. }), "{refused:?}");
-    world.ask(&register_alike("s", &specs[1..])).unwrap();
-    let refused = world.ask(&register_spec("s", specs[0].clone()));
+    let rejected = world.apply(&register_batch("s", &specs)).unwrap_err();
+    assert!(matches!(rejected, Rejection::Full { .. }), "{rejected:?}");
+    world.apply(&register_batch("s", &specs[1..])).unwrap();
+    let rejected = world.apply(&register_spec("s", specs[0].clone()));
     assert!(
-        matches!(refused, Err(Rejection::Full { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(Rejection::Full { .. })),
+        "{rejected:?}"
     );
     // Registered instances can register again. Other services can use the address.
-    world.ask(&register_alike("s", &specs[1..])).unwrap();
-    world.ask(&register_alike("t", &specs[1..])).unwrap();
+    world.apply(&register_batch("s", &specs[1..])).unwrap();
+    world.apply(&register_batch("t", &specs[1..])).unwrap();
 }
 
 /// Each occurrence would get the same lease, and free the metadata of the same earlier instance.
@@ -244,8 +253,8 @@ fn service_has_a_limited_number_of_instances_at_one_address() {
 fn registration_that_has_an_id_twice_is_refused() {
     let mut world = World::default();
     for ids in [["a", "a", "b"], ["a", "b", "b"]] {
-        let specs = ids.map(|id| at_one_address(id, 0));
-        let refused = world.refused(&register_alike("s", &specs));
-        assert!(refused.to_string().contains("only once"), "{refused}");
+        let specs = ids.map(|id| shared_address_spec(id, 0));
+        let rejected = world.rejected(&register_batch("s", &specs));
+        assert!(rejected.to_string().contains("only once"), "{rejected}");
     }
 }

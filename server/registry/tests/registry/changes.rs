@@ -33,11 +33,11 @@ fn every_change_carries_expected_revision_actor_and_reason() {
         teardown("s", "v2", change()),
     ] {
         let current = world.route_revision("s");
-        let rejection = world.refused(&expecting(&command, Revision(current.0 + 1)));
+        let rejection = world.rejected(&expecting(&command, Revision(current.0 + 1)));
         let is_mismatch = matches!(rejection, Rejection::RevisionMismatch { .. });
         assert!(is_mismatch, "{command:?}: {rejection}");
 
-        world.ask(&expecting(&command, current)).unwrap();
+        world.apply(&expecting(&command, current)).unwrap();
         let changed = world.registry.service(&service("s")).unwrap();
         let changes = changed.history().chain(changed.other_changes());
         let latest = changes.max_by_key(|change| change.revision).unwrap();

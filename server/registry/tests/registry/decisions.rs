@@ -5,11 +5,11 @@ use trimtab_registry::outcome::Effect;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Position;
 
-use crate::properties::reborn;
-use crate::registration::{known, register_knowing};
+use crate::properties::round_trip;
+use crate::registration::{known, register_with_route};
 use crate::world::*;
 
-fn take_back(world: &mut World, name: &str) {
+fn roll_back(world: &mut World, name: &str) {
     let command = rollback("s", Undo::Group(Some(group(name))));
     world.routed(&command).unwrap();
 }
@@ -25,15 +25,18 @@ fn group_that_was_rolled_back_gets_weight_only_by_a_retry() {
     world.rollback().unwrap();
     // The mark outlives the instances of the group, and a restart of the replica.
     let lease = world.lease("s", "v2-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     world.register("s", "v2", "v2-0");
-    world.registry = reborn(&world.registry);
+    world.registry = round_trip(&world.registry);
     let halves = weights(&[("v1", 5_000), ("v2", 5_000)]);
     for target in [canary("v2", 5_000), switch("v2"), halves] {
-        let refusal = world.refused(&shift(vec![to("s", target)], forced()));
-        assert!(matches!(refusal, Rejection::RolledBack { .. }), "{refusal}");
+        let rejection = world.rejected(&shift(vec![to("s", target)], forced()));
+        assert!(
+            matches!(rejection, Rejection::RolledBack { .. }),
+            "{rejection}"
+        );
         let by = "a rollback by ops at revision 4 (release)";
-        assert!(refusal.to_string().contains(by), "{refusal}");
+        assert!(rejection.to_string().contains(by), "{rejection}");
     }
     world.retry(canary("v2", 100)).unwrap();
     world.shift(switch("v2")).unwrap();
@@ -43,17 +46,17 @@ fn group_that_was_rolled_back_gets_weight_only_by_a_retry() {
 #[test]
 fn rollback_before_the_first_step_holds_too() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    take_back(&mut world, "v2");
+    roll_back(&mut world, "v2");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
-    world.refused(&shift(vec![to("s", canary("v2", 100))], change()));
+    world.rejected(&shift(vec![to("s", canary("v2", 100))], change()));
 }
 
 #[test]
 fn standby_group_that_is_named_by_mistake_stays_available() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
-    take_back(&mut world, "v1");
-    take_back(&mut world, "v2");
+    roll_back(&mut world, "v1");
+    roll_back(&mut world, "v2");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 }
 
@@ -74,14 +77,14 @@ fn group_stays_rolled_back_during_and_after_its_teardown() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     world.rollback().unwrap();
-    world.ask(&teardown("s", "v2", change())).unwrap();
+    world.apply(&teardown("s", "v2", change())).unwrap();
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 
     // A process manager restarts the instance.
     let lease = world.lease("s", "v2-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     assert_eq!(world.groups("s"), "v1:ACTIVE");
-    world.registry = reborn(&world.registry);
+    world.registry = round_trip(&world.registry);
     world.register("s", "v2", "v2-0");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 }
@@ -96,9 +99,9 @@ fn rollback_keeps_a_later_canary_and_a_later_rollback() {
         world.shift(canary("v2", 1_000)).unwrap();
         let both = [("v1", 8_100), ("v2", 1_000), ("v3", 900)];
         world.shift(weights(&both)).unwrap();
-        take_back(&mut world, first);
+        roll_back(&mut world, first);
         assert_eq!(world.weights("s"), between);
-        take_back(&mut world, second);
+        roll_back(&mut world, second);
         assert_eq!(world.weights("s"), "v1=10000");
     }
 }
@@ -112,7 +115,7 @@ fn rollback_after_a_switch_returns_to_the_groups_that_had_the_calls_last() {
     let replaced = [("v2", 6_000), ("v3", 2_000), ("v4", 2_000)];
     world.shift(weights(&replaced)).unwrap();
     world.shift(switch("v4")).unwrap();
-    take_back(&mut world, "v4");
+    roll_back(&mut world, "v4");
     assert_eq!(world.weights("s"), "v2=7500 v3=2500");
 }
 
@@ -122,7 +125,7 @@ fn rollback_does_not_return_to_a_canary_that_was_ended() {
     world.shift(switch("v2")).unwrap();
     world.shift(canary("v3", 1_000)).unwrap();
     world.shift(switch("v2")).unwrap();
-    take_back(&mut world, "v2");
+    roll_back(&mut world, "v2");
     assert_eq!(world.weights("s"), "v1=10000");
 }
 
@@ -144,11 +147,14 @@ fn rollback_never_returns_to_a_group_that_was_rolled_back() {
     world.shift(switch("v2")).unwrap();
     world.shift(canary("v3", 1_000)).unwrap();
     let v2 = || Undo::Group(Some(group("v2")));
-    let refusal = world.refused(&rollback("s", v2())).to_string();
-    assert!(refusal.starts_with("v3 is a newer release"), "{refusal}");
+    let rejection = world.rejected(&rollback("s", v2())).to_string();
+    assert!(
+        rejection.starts_with("v3 is a newer release"),
+        "{rejection}"
+    );
     world.routed(&rollback_all(&["s"], v2(), forced())).unwrap();
     assert_eq!(world.weights("s"), "v3=10000");
-    take_back(&mut world, "v3");
+    roll_back(&mut world, "v3");
     assert_eq!(world.weights("s"), "v1=10000");
 }
 
@@ -156,20 +162,24 @@ fn rollback_never_returns_to_a_group_that_was_rolled_back() {
 fn shift_that_changes_nothing_holds_against_a_reported_route() {
     let mut world = World::with(&[("v3", 1)]);
     assert_eq!(world.shift(switch("v3")).unwrap().effect, Effect::Unchanged);
-    world.registry = reborn(&world.registry);
+    world.registry = round_trip(&world.registry);
     let reported = known(7, 900, &[("v2", 10_000)]);
-    world.ask(&register_knowing("v2", "a", reported)).unwrap();
+    world
+        .apply(&register_with_route("v2", "a", reported))
+        .unwrap();
     assert_eq!(world.weights("s"), "v3=10000");
 }
 
 #[test]
 fn teardown_holds_against_a_reported_route() {
     let mut world = World::with(&[("v3", 1), ("v2", 1)]);
-    world.ask(&teardown("s", "v2", change())).unwrap();
+    world.apply(&teardown("s", "v2", change())).unwrap();
     let lease = world.lease("s", "v2-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     let reported = known(7, 900, &[("v2", 10_000)]);
-    world.ask(&register_knowing("v3", "a", reported)).unwrap();
+    world
+        .apply(&register_with_route("v3", "a", reported))
+        .unwrap();
     assert_eq!(world.weights("s"), "v3=10000");
 }
 
@@ -183,13 +193,15 @@ fn reported_route_after_a_restore_ends_with_a_shift_but_not_with_a_mark() {
     world.registry.rebase_revisions(at).unwrap();
     world.registry.suspect_all();
     let reported = known(7, 900, &[("v2", 10_000)]);
-    world.ask(&register_knowing("v2", "a", reported)).unwrap();
+    world
+        .apply(&register_with_route("v2", "a", reported))
+        .unwrap();
     let followed = |world: &World| {
         let view = world.registry.view(&service("s")).unwrap();
-        show(&view.effective_route().weights)
+        format_weights(&view.effective_route().weights)
     };
     assert_eq!(followed(&world), "v2=10000");
-    take_back(&mut world, "v3");
+    roll_back(&mut world, "v3");
     assert_eq!(followed(&world), "v2=10000");
     assert_eq!(world.shift(switch("v1")).unwrap().effect, Effect::Changed);
     assert_eq!(followed(&world), "v1=10000");

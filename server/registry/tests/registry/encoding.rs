@@ -11,9 +11,9 @@ use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Move};
 
-use crate::properties::reborn;
-use crate::rollout::{start, steer};
-use crate::rules::every_rule;
+use crate::properties::round_trip;
+use crate::rollout::{start, update_rollout};
+use crate::rules::all_rule_kinds;
 use crate::snapshot::{encode, full_world};
 use crate::sources::{allow, lost, ready, remove_source, set};
 use crate::world::*;
@@ -28,8 +28,8 @@ fn commands() -> Vec<Command> {
     let mut guarded = to("catalog", weights(&[("v1", 9_000), ("v2", 1_000)]));
     guarded.expected = Some(Revision(300));
     guarded.min_ready = Some(5);
-    guarded.policy = Some(every_policy());
-    guarded.rules = Some(every_rule());
+    guarded.policy = Some(full_policy());
+    guarded.rules = Some(all_rule_kinds());
     let shifts = vec![
         guarded,
         to("cart", switch("v2")),
@@ -37,7 +37,7 @@ fn commands() -> Vec<Command> {
         to("api", even("v2")),
         to("mail", Target::Keep),
     ];
-    let judged = ExpireLeases {
+    let expiry = ExpireLeases {
         term: TERM,
         suspect: vec![key(1)],
         revive: vec![key(2)],
@@ -51,7 +51,7 @@ fn commands() -> Vec<Command> {
         register("catalog", "v1", "a"),
         set_status(key(1), DeclaredStatus::Draining),
         deregister(key(1)),
-        Command::ExpireLeases(judged),
+        Command::ExpireLeases(expiry),
         shift(shifts, named("deploy-1")),
         rollback("catalog", Undo::Group(None)),
         rollback("catalog", Undo::Group(Some(group("v2")))),
@@ -60,12 +60,12 @@ fn commands() -> Vec<Command> {
         teardown("catalog", "v1", forced()),
         adjust("catalog", "a", Adjustment::Drain(None)),
         adjust("catalog", "a", Adjustment::Capacity(Some(capacity(200)))),
-        register_alike("catalog", &[spec("v1", "a"), spec("v1", "b")]),
+        register_batch("catalog", &[spec("v1", "a"), spec("v1", "b")]),
         forget(&["catalog", "cart"]),
         revoke("spiffe://trimtab/service/cart", false),
         Command::SetClusterVersion(1),
         start(&[("catalog", "v2"), ("cart", "v7")]),
-        steer(Action::Abort),
+        update_rollout(Action::Abort),
         World::rolling_out().move_to(Move::Hold),
         Command::SyncInstances(SyncInstances {
             remove: vec![instance("b")],
@@ -81,7 +81,7 @@ fn commands() -> Vec<Command> {
 fn commands_keep_their_bytes() {
     let commands = commands();
     let encoded: Vec<Vec<u8>> = commands.iter().map(Command::encode).collect();
-    pinned("commands", &encoded);
+    assert_golden("commands", &encoded);
     for (command, bytes) in commands.into_iter().zip(&encoded) {
         assert_eq!(Command::decode(bytes), Ok(command));
     }
@@ -90,8 +90,8 @@ fn commands_keep_their_bytes() {
 #[test]
 fn snapshots_keep_their_bytes() {
     let registry = full_world().registry;
-    pinned("snapshot", &[encode(&registry)]);
-    assert_eq!(reborn(&registry), registry);
+    assert_golden("snapshot", &[encode(&registry)]);
+    assert_eq!(round_trip(&registry), registry);
 }
 
 #[test]
@@ -103,10 +103,10 @@ fn fields_of_a_later_release_are_ignored_and_its_commands_are_refused() {
         bytes.extend(added);
         assert_eq!(Command::decode(&bytes), Ok(command));
     }
-    let refused = Command::decode(&added).unwrap_err().to_string();
+    let rejected = Command::decode(&added).unwrap_err().to_string();
     assert!(
-        refused.contains("this release of trimtab knows"),
-        "{refused}"
+        rejected.contains("this release of trimtab knows"),
+        "{rejected}"
     );
 }
 
@@ -138,17 +138,17 @@ fn fields_keep_their_numbers_and_types() {
         }
     }
     assert!(fields.len() > 200, "only {} fields found", fields.len());
-    pinned_text("fields.txt", &fields.concat());
+    assert_golden_text("fields.txt", &fields.concat());
 }
 
 /// Compares encoded values with a golden file.
-fn pinned(name: &str, values: &[Vec<u8>]) {
+fn assert_golden(name: &str, values: &[Vec<u8>]) {
     let hex: Vec<String> = values.iter().map(|bytes| to_hex(bytes)).collect();
-    pinned_text(&format!("{name}.hex"), &hex.join("\n"));
+    assert_golden_text(&format!("{name}.hex"), &hex.join("\n"));
 }
 
 /// Compares a text with a golden file. Writes the file first if `TRIMTAB_BLESS` is set.
-fn pinned_text(file: &str, text: &str) {
+fn assert_golden_text(file: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
         .join(file);

@@ -26,8 +26,8 @@ fn revive(key: &LeaseKey) -> ExpireLeases {
     }
 }
 
-fn decide(world: &mut World, asked: ExpireLeases) -> ExpiryResult {
-    match world.ask(&expire_leases(asked)) {
+fn decide(world: &mut World, request: ExpireLeases) -> ExpiryResult {
+    match world.apply(&expire_leases(request)) {
         Ok(Outcome::LeasesExpired(result)) => result,
         other => panic!("{other:?}"),
     }
@@ -38,7 +38,7 @@ fn decide(world: &mut World, asked: ExpireLeases) -> ExpiryResult {
 fn suspected() -> (World, LeaseKey, Revision) {
     let mut world = World::with(&[("v1", 1)]);
     let key = world.lease("s", "v1-0");
-    world.ask(&suspect(vec![key.clone()])).unwrap();
+    world.apply(&suspect(vec![key.clone()])).unwrap();
     let since = world.registry.applied().revision();
     (world, key, since)
 }
@@ -48,23 +48,23 @@ fn lease_becomes_suspect_is_revived_and_expires() {
     let (mut world, key, since) = suspected();
     assert_eq!(world.status("s", "v1-0"), Some(Status::Suspect));
     let changed = Event::ServiceChanged(service("s"));
-    let told = Event::LeaseSuspected {
+    let event = Event::LeaseSuspected {
         key: key.clone(),
         since,
     };
-    assert_eq!(world.events, vec![told, changed.clone()]);
+    assert_eq!(world.events, vec![event, changed.clone()]);
 
     assert_eq!(decide(&mut world, revive(&key)).revived, 1);
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
-    let told = Event::LeaseRevived { key: key.clone() };
-    assert_eq!(world.events, vec![told, changed.clone()]);
+    let event = Event::LeaseRevived { key: key.clone() };
+    assert_eq!(world.events, vec![event, changed.clone()]);
 
-    world.ask(&suspect(vec![key.clone()])).unwrap();
+    world.apply(&suspect(vec![key.clone()])).unwrap();
     let since = world.registry.applied().revision();
     assert_eq!(decide(&mut world, expire(&key, since)).expired, 1);
     assert_eq!(world.status("s", "v1-0"), None);
-    let told = Event::LeaseEnded { key: key.clone() };
-    assert_eq!(world.events, vec![told, changed]);
+    let event = Event::LeaseEnded { key: key.clone() };
+    assert_eq!(world.events, vec![event, changed]);
     assert_eq!(decide(&mut world, expire(&key, since)).stale, 1);
 }
 
@@ -82,7 +82,7 @@ fn lease_that_is_not_suspect_does_not_expire() {
 fn expiry_names_the_suspicion_that_it_follows() {
     let (mut world, key, first) = suspected();
     decide(&mut world, revive(&key));
-    world.ask(&suspect(vec![key.clone()])).unwrap();
+    world.apply(&suspect(vec![key.clone()])).unwrap();
     assert_eq!(decide(&mut world, expire(&key, first)).stale, 1);
     assert_eq!(world.status("s", "v1-0"), Some(Status::Suspect));
 }
@@ -92,11 +92,11 @@ fn expiry_of_an_old_lease_does_not_affect_the_new_one() {
     let (mut world, key, since) = suspected();
     world.register("s", "v1", "v1-0");
     assert_eq!(decide(&mut world, expire(&key, since)).stale, 1);
-    let on_the_old = ExpireLeases {
+    let on_old = ExpireLeases {
         suspect: vec![key],
         ..ExpireLeases::default()
     };
-    assert_eq!(decide(&mut world, on_the_old).stale, 1);
+    assert_eq!(decide(&mut world, on_old).stale, 1);
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
 }
 
@@ -111,7 +111,7 @@ fn decision_of_another_term_has_no_effect() {
         stale: 1,
         ..ExpiryResult::default()
     };
-    assert_eq!(world.ask(&command), Ok(Outcome::LeasesExpired(stale)));
+    assert_eq!(world.apply(&command), Ok(Outcome::LeasesExpired(stale)));
     assert!(world.events.is_empty());
     assert_eq!(world.status("s", "v1-0"), Some(Status::Suspect));
 }
@@ -135,7 +135,7 @@ fn many_leases_of_a_service_are_one_change_of_it() {
     let keys = (0..50)
         .map(|i| world.lease("s", &format!("v1-{i}")))
         .collect();
-    world.ask(&suspect(keys)).unwrap();
+    world.apply(&suspect(keys)).unwrap();
     let announced = |event: &&Event| matches!(event, Event::ServiceChanged(_));
     assert_eq!(world.events.iter().filter(announced).count(), 1);
     assert_eq!(world.events.len(), 51);
@@ -153,7 +153,7 @@ fn number_of_leases_in_a_command_is_limited() {
     let mut world = World::with(&[("v1", 1)]);
     let key = world.lease("s", "v1-0");
     let too_many = suspect(vec![key; 4_097]);
-    let rejection = world.refused(&too_many);
+    let rejection = world.rejected(&too_many);
     assert!(
         rejection.to_string().contains("at most 4096"),
         "{rejection}"
@@ -164,7 +164,7 @@ fn number_of_leases_in_a_command_is_limited() {
 fn capacity_that_an_operator_set_ends_with_the_lease() {
     let (mut world, key, since) = suspected();
     let half = Adjustment::Capacity(Some(capacity(50)));
-    world.ask(&adjust("s", "v1-0", half)).unwrap();
+    world.apply(&adjust("s", "v1-0", half)).unwrap();
     decide(&mut world, expire(&key, since));
     world.register("s", "v1", "v1-0");
     let view = world.registry.view(&service("s")).unwrap();
@@ -176,6 +176,6 @@ fn earlier_view_does_not_change() {
     let mut world = World::with(&[("v1", 1)]);
     let before = world.registry.view(&service("s")).unwrap();
     let key = world.lease("s", "v1-0");
-    world.ask(&suspect(vec![key])).unwrap();
+    world.apply(&suspect(vec![key])).unwrap();
     assert_eq!(before.instances[0].status(), Status::Ready);
 }

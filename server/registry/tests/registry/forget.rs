@@ -17,31 +17,31 @@ fn group_knows_since_when_it_has_no_instance() {
     };
     for (id, expected) in [("v1-0", 0), ("v1-1", LEFT_AT_MS)] {
         let lease = world.lease("s", id);
-        world.ask(&deregister(lease)).unwrap();
+        world.apply(&deregister(lease)).unwrap();
         assert_eq!(left_at(&world), expected);
     }
-    world.ask(&register("s", "v1", "back")).unwrap();
+    world.apply(&register("s", "v1", "back")).unwrap();
     assert_eq!(left_at(&world), 0);
 }
 
 #[test]
 fn service_without_instances_is_forgotten_and_another_one_is_not() {
     let mut world = World::with(&[("v1", 1)]);
-    let refused = world.refused(&forget(&["s"]));
-    assert!(matches!(refused, Rejection::InUse { instances: 1, .. }));
+    let rejected = world.rejected(&forget(&["s"]));
+    assert!(matches!(rejected, Rejection::InUse { instances: 1, .. }));
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     let forgotten = |outcome| match outcome {
         Ok(Outcome::Forgotten { services, .. }) => services,
         other => panic!("{other:?}"),
     };
     assert_eq!(
-        forgotten(world.ask(&forget(&["s", "unknown"]))),
+        forgotten(world.apply(&forget(&["s", "unknown"]))),
         [service("s")]
     );
     assert!(matches!(world.events[..], [Event::ServiceEnded(..)]));
     assert!(world.registry.service(&service("s")).is_none());
-    assert_eq!(forgotten(world.ask(&forget(&["s"]))), []);
+    assert_eq!(forgotten(world.apply(&forget(&["s"]))), []);
 }
 
 #[test]

@@ -20,14 +20,14 @@ pub(crate) fn views(registry: &Registry) -> BTreeMap<String, ServiceView> {
 
 /// All leases. The value is whether the instance is leaving.
 fn leases(registry: &Registry) -> BTreeMap<LeaseKey, bool> {
-    let of = |service: &trimtab_registry::service::Service| {
+    let service_leases = |service: &trimtab_registry::service::Service| {
         let name = service.name().clone();
         let leases = service
             .leased_instances()
             .map(|instance| (instance.lease_key(&name), service.is_leaving(instance)));
         leases.collect::<Vec<_>>()
     };
-    registry.services().flat_map(of).collect()
+    registry.services().flat_map(service_leases).collect()
 }
 
 /// Checks the invariants of a registry.
@@ -70,8 +70,9 @@ pub(crate) fn check_invariants(registry: &Registry) {
         for (name, tally) in service.tally() {
             let group = service.group(&name).unwrap();
             assert_eq!(group.instances, tally.instances);
-            let is_decided =
-                group.had_weight || group.rolled_back_by.is_some() || view.route.rules.names(&name);
+            let is_decided = group.had_weight
+                || group.rolled_back_by.is_some()
+                || view.route.rules.targets(&name);
             assert!(tally.instances > 0 || (is_decided && !group.retiring));
         }
     }
@@ -80,9 +81,10 @@ pub(crate) fn check_invariants(registry: &Registry) {
 /// Checks that a live rollout is the only one of its services, and that they have its share.
 fn check_rollouts(registry: &Registry) {
     for view in registry.services().filter_map(|service| service.view()) {
-        let mut rollouts = registry.rollouts().of_service(&view.service);
-        let judged = rollouts.find(|rollout| rollout.is_judged() && rollout.step.is_some());
-        let canary = judged.and_then(|rollout| rollout.canary(&view.service));
+        let mut rollouts = registry.rollouts().for_service(&view.service);
+        let analyzed =
+            rollouts.find(|rollout| rollout.is_under_analysis() && rollout.step.is_some());
+        let canary = analyzed.and_then(|rollout| rollout.canary(&view.service));
         assert_eq!(view.canary.as_ref(), canary.map(|canary| &canary.group));
     }
     let rollouts = registry.rollouts();
@@ -108,7 +110,7 @@ pub(crate) fn check_addresses(registry: &Registry) {
         let took_over = |other: &&Arc<Instance>| {
             other.address() == suspect.address()
                 && other.lease > suspect.lease
-                && !other.has_process_of(suspect)
+                && !other.is_same_process_as(suspect)
         };
         assert_eq!(all().find(took_over), None, "{suspect:?}");
     }
@@ -151,18 +153,18 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
     assert_eq!(expected, leases(&world.registry));
 
     let registers = match command {
-        Command::Register(asked) => Some(asked),
-        Command::RegisterBatch(asked) => Some(&asked.first),
+        Command::Register(request) => Some(request),
+        Command::RegisterBatch(request) => Some(&request.first),
         _ => None,
     };
-    if let Some(asked) = registers {
-        let name = asked.service.as_str();
+    if let Some(request) = registers {
+        let name = request.service.as_str();
         let route = old.get(name).map(|view| &view.route);
         let dark = route.is_none_or(|route| *route == new[name].route);
         assert!(dark, "a registration must not change the route");
     }
-    if let (Command::SyncInstances(asked), Outcome::Synced { changed, .. }) = (command, outcome) {
-        let name = asked.service.as_str();
+    if let (Command::SyncInstances(request), Outcome::Synced { changed, .. }) = (command, outcome) {
+        let name = request.service.as_str();
         let routes = old.get(name).zip(new.get(name));
         assert!(routes.is_none_or(|(old, new)| old.route == new.route));
         if !changed {
@@ -182,7 +184,7 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
 
 /// Checks that only a retry gives a rule to a group that was rolled back.
 fn check_marks(before: &Registry, now: &Registry, command: &Command) {
-    if matches!(command, Command::Shift(asked) if asked.change.retry) {
+    if matches!(command, Command::Shift(request) if request.change.retry) {
         return;
     }
     for old in before.services() {
@@ -190,7 +192,7 @@ fn check_marks(before: &Registry, now: &Registry, command: &Command) {
             continue;
         };
         for group in old.groups().filter(|group| group.rolled_back_by.is_some()) {
-            assert!(!view.route.rules.names(&group.name), "{}", group.name);
+            assert!(!view.route.rules.targets(&group.name), "{}", group.name);
         }
     }
 }

@@ -7,12 +7,12 @@
 )]
 
 mod addresses;
-mod answered;
 mod changes;
 mod decisions;
 mod encoding;
 mod expire_leases;
 mod forget;
+mod idempotency;
 mod invariants;
 mod names;
 mod overrides;

@@ -132,17 +132,17 @@ fn texts_of_changes() {
 fn weights() {
     let pairs = |pairs: &[(&str, u32)]| Weights::new(pairs.iter().map(|(n, w)| (group(n), *w)));
     let sorted = pairs(&[("b", 1), ("a", 9_999)]).unwrap();
-    assert_eq!(crate::world::show(&sorted), "a=9999 b=1");
+    assert_eq!(crate::world::format_weights(&sorted), "a=9999 b=1");
 
-    let said = |pairs_: &[(&str, u32)]| pairs(pairs_).unwrap_err().to_string();
+    let message = |pairs_: &[(&str, u32)]| pairs(pairs_).unwrap_err().to_string();
     assert_eq!(
-        said(&[("a", 5_000), ("b", 4_000)]),
+        message(&[("a", 5_000), ("b", 4_000)]),
         "weights must sum to 10,000, but is \"a sum of 9000\""
     );
-    assert!(said(&[]).contains("must name 1 to 100 groups"));
-    assert!(said(&[("a", 5_000), ("a", 5_000)]).contains("each group once"));
-    assert!(said(&[("a", 0), ("b", 10_000)]).starts_with("weights[a] must be 1 to 10,000"));
-    assert!(said(&[("a", u32::MAX), ("b", 10_001)]).starts_with("weights[a]"));
+    assert!(message(&[]).contains("must name 1 to 100 groups"));
+    assert!(message(&[("a", 5_000), ("a", 5_000)]).contains("each group once"));
+    assert!(message(&[("a", 0), ("b", 10_000)]).starts_with("weights[a] must be 1 to 10,000"));
+    assert!(message(&[("a", u32::MAX), ("b", 10_001)]).starts_with("weights[a]"));
 }
 
 #[test]

@@ -20,15 +20,15 @@ fn warnings(outcome: Result<Outcome, Rejection>) -> Vec<String> {
 #[test]
 fn drained_instance_stays_draining_whatever_it_reports() {
     let mut world = World::with(&[("v1", 2)]);
-    assert!(warnings(world.ask(&adjust("s", "v1-0", Adjustment::Drain(None)))).is_empty());
+    assert!(warnings(world.apply(&adjust("s", "v1-0", Adjustment::Drain(None)))).is_empty());
     assert_eq!(world.status("s", "v1-0"), Some(Status::Draining));
     let lease = world.lease("s", "v1-0");
     world
-        .ask(&set_status(lease, DeclaredStatus::Ready))
+        .apply(&set_status(lease, DeclaredStatus::Ready))
         .unwrap();
     assert_eq!(world.status("s", "v1-0"), Some(Status::Draining));
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Undrain))
+        .apply(&adjust("s", "v1-0", Adjustment::Undrain))
         .unwrap();
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
 }
@@ -41,10 +41,10 @@ fn capacity_is_overruled_and_restored() {
         view.instances[0].capacity()
     };
     let half = Adjustment::Capacity(Some(capacity(50)));
-    world.ask(&adjust("s", "v1-0", half)).unwrap();
+    world.apply(&adjust("s", "v1-0", half)).unwrap();
     assert_eq!(effective(&world), 50);
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Capacity(None)))
+        .apply(&adjust("s", "v1-0", Adjustment::Capacity(None)))
         .unwrap();
     assert_eq!(effective(&world), 100);
 }
@@ -53,7 +53,7 @@ fn capacity_is_overruled_and_restored() {
 fn override_that_is_already_set_changes_nothing() {
     let mut world = World::with(&[("v1", 1)]);
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Undrain))
+        .apply(&adjust("s", "v1-0", Adjustment::Undrain))
         .unwrap();
     assert!(world.events.is_empty());
     let view = world.registry.view(&service("s")).unwrap();
@@ -63,44 +63,47 @@ fn override_that_is_already_set_changes_nothing() {
 #[test]
 fn draining_the_last_ready_instance_takes_force() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    let said = warnings(world.ask(&adjust("s", "v1-0", Adjustment::Drain(None))));
+    let message = warnings(world.apply(&adjust("s", "v1-0", Adjustment::Drain(None))));
     let moved = "group v1 has weight 100% and no ready instance: its calls go to v2";
-    assert_eq!(said, [moved]);
+    assert_eq!(message, [moved]);
     let last = adjust("s", "v2-0", Adjustment::Drain(None));
-    let refusal = world.refused(&last);
-    assert!(matches!(refusal, Rejection::LastReady { .. }));
+    let rejection = world.rejected(&last);
+    assert!(matches!(rejection, Rejection::LastReady { .. }));
     let reason = "without instance v2-0, service s has no ready instance";
-    assert!(refusal.to_string().starts_with(reason), "{refusal}");
-    let Command::AdjustInstance(asked) = last else {
+    assert!(rejection.to_string().starts_with(reason), "{rejection}");
+    let Command::AdjustInstance(request) = last else {
         panic!("not an adjustment");
     };
     let change = forced();
-    let said = warnings(world.ask(&Command::AdjustInstance(AdjustInstance { change, ..asked })));
+    let message = warnings(world.apply(&Command::AdjustInstance(AdjustInstance {
+        change,
+        ..request
+    })));
     let outage = "no instance of s is ready: all its calls fail\nTo end a drain: Undrain s v2-0";
-    assert_eq!(said, [outage]);
+    assert_eq!(message, [outage]);
 }
 
 #[test]
 fn drain_lasts_while_the_instance_is_away() {
     let mut world = World::with(&[("v1", 2)]);
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Drain(None)))
+        .apply(&adjust("s", "v1-0", Adjustment::Drain(None)))
         .unwrap();
-    world.ask(&deregister(world.lease("s", "v1-0"))).unwrap();
+    world.apply(&deregister(world.lease("s", "v1-0"))).unwrap();
     let drains = |world: &World| {
         let service = world.registry.service(&service("s")).unwrap();
         let drains = service.drains().map(|(id, drain)| {
-            let said = [drain.author.actor.as_str(), drain.reason.as_str()];
-            format!("{id} by {}", said.join(": "))
+            let message = [drain.author.actor.as_str(), drain.reason.as_str()];
+            format!("{id} by {}", message.join(": "))
         });
         drains.collect::<Vec<_>>()
     };
     assert_eq!(drains(&world), ["v1-0 by ops: release"]);
     world.register("s", "v1", "v1-0");
     assert_eq!(world.status("s", "v1-0"), Some(Status::Draining));
-    world.ask(&deregister(world.lease("s", "v1-0"))).unwrap();
+    world.apply(&deregister(world.lease("s", "v1-0"))).unwrap();
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Undrain))
+        .apply(&adjust("s", "v1-0", Adjustment::Undrain))
         .unwrap();
     assert_eq!(drains(&world), Vec::<String>::new());
     world.register("s", "v1", "v1-0");
@@ -111,7 +114,7 @@ fn drain_lasts_while_the_instance_is_away() {
 fn end_of_a_drain_does_not_end_a_newer_one() {
     let mut world = World::with(&[("v1", 2)]);
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Drain(Some(1_000))))
+        .apply(&adjust("s", "v1-0", Adjustment::Drain(Some(1_000))))
         .unwrap();
     let undrain = |world: &World, id| {
         let at_ms = change().at_ms;
@@ -120,9 +123,12 @@ fn end_of_a_drain_does_not_end_a_newer_one() {
     let late = undrain(&world, "v1-0");
     // An operator drains the instance again before the first drain ends.
     let longer = adjust("s", "v1-0", Adjustment::Drain(Some(5_000)));
-    world.ask(&longer).unwrap();
-    assert!(matches!(world.refused(&late), Rejection::Superseded { .. }));
-    world.ask(&undrain(&world, "v1-0")).unwrap();
+    world.apply(&longer).unwrap();
+    assert!(matches!(
+        world.rejected(&late),
+        Rejection::Superseded { .. }
+    ));
+    world.apply(&undrain(&world, "v1-0")).unwrap();
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
 }
 
@@ -135,9 +141,9 @@ fn changes_of_groups_and_instances_are_in_the_history() {
         Adjustment::Capacity(Some(capacity(50))),
         Adjustment::Capacity(None),
     ] {
-        world.ask(&adjust("s", "v1-0", adjustment)).unwrap();
+        world.apply(&adjust("s", "v1-0", adjustment)).unwrap();
     }
-    world.ask(&teardown("s", "v2", change())).unwrap();
+    world.apply(&teardown("s", "v2", change())).unwrap();
     let service = world.registry.service(&service("s")).unwrap();
     let changes = service.other_changes().map(|change| {
         assert_eq!(
@@ -161,12 +167,12 @@ fn changes_of_groups_and_instances_are_in_the_history() {
 #[test]
 fn override_needs_the_instance_and_the_expected_route() {
     let mut world = World::with(&[("v1", 1)]);
-    let rejection = world.refused(&adjust("s", "nobody", Adjustment::Drain(None)));
+    let rejection = world.rejected(&adjust("s", "nobody", Adjustment::Drain(None)));
     assert!(matches!(
         rejection,
         Rejection::NotFound(Missing::Instance { .. })
     ));
-    let rejection = world.refused(&Command::AdjustInstance(AdjustInstance {
+    let rejection = world.rejected(&Command::AdjustInstance(AdjustInstance {
         service: service("s"),
         instance: instance("v1-0"),
         adjustment: Adjustment::Drain(None),

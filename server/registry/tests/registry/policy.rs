@@ -8,7 +8,7 @@ use trimtab_registry::policy::{
 
 use crate::world::*;
 
-fn asked_policy(world: &World) -> RoutePolicy {
+fn current_policy(world: &World) -> RoutePolicy {
     world.registry.view(&service("s")).unwrap().route.policy
 }
 
@@ -19,17 +19,17 @@ fn the_policy_changes_alone_and_comes_back_with_a_step() {
         .shift(weights(&[("v1", 9_000), ("v2", 1_000)]))
         .unwrap();
 
-    let routed = world.routed(&policy("s", every_policy())).unwrap();
+    let routed = world.routed(&policy("s", full_policy())).unwrap();
     assert_eq!(routed.effect, Effect::Changed);
     assert_eq!(routed.changes[0].kind, ChangeKind::Policy);
     assert_eq!(world.weights("s"), "v1=9000 v2=1000");
-    assert_eq!(asked_policy(&world), every_policy());
+    assert_eq!(current_policy(&world), full_policy());
 
-    let again = world.routed(&policy("s", every_policy())).unwrap();
+    let again = world.routed(&policy("s", full_policy())).unwrap();
     assert_eq!(again.effect, Effect::Unchanged);
 
     world.step_back().unwrap();
-    assert_eq!(asked_policy(&world), RoutePolicy::default());
+    assert_eq!(current_policy(&world), RoutePolicy::default());
     assert_eq!(world.weights("s"), "v1=9000 v2=1000");
 }
 
@@ -37,8 +37,8 @@ fn the_policy_changes_alone_and_comes_back_with_a_step() {
 fn a_policy_is_changed_though_nothing_is_ready() {
     let mut world = World::with(&[("v1", 1)]);
     let lease = world.lease("s", "v1-0");
-    world.ask(&suspect(vec![lease])).unwrap();
-    let routed = world.routed(&policy("s", every_policy())).unwrap();
+    world.apply(&suspect(vec![lease])).unwrap();
+    let routed = world.routed(&policy("s", full_policy())).unwrap();
     assert_eq!(routed.effect, Effect::Changed);
     assert_eq!(routed.warnings.len(), 1, "a warning must report it");
 }
@@ -51,15 +51,15 @@ fn every_number_has_its_bounds() {
     assert!(EjectedPercent::new("max_ejected_percent", 0).is_err());
     assert!(ConsecutiveFailures::new("consecutive_failures", 0).is_err());
     assert!(BaseEjection::from_millis("base_ejection", 0).is_err());
-    let refused = SlowStart::from_millis("policy.slow_start", u64::MAX).unwrap_err();
+    let rejected = SlowStart::from_millis("policy.slow_start", u64::MAX).unwrap_err();
     assert!(
-        refused
+        rejected
             .to_string()
             .starts_with("policy.slow_start must be 0 ms to 1 h, but is")
     );
-    let refused = SubsetSize::new("policy.subset_size", 10_001).unwrap_err();
+    let rejected = SubsetSize::new("policy.subset_size", 10_001).unwrap_err();
     assert_eq!(
-        refused.to_string(),
+        rejected.to_string(),
         "policy.subset_size must be 0 to 10000, but is \"10001\""
     );
 }

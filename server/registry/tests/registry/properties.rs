@@ -15,7 +15,7 @@ use crate::snapshot::encode;
 use crate::steps::{GROUPS, any_weights, policies, populated, steps, targets};
 use crate::world::*;
 /// The outcome without the revisions that a dry run cannot know.
-pub(crate) fn undated(outcome: Outcome) -> Outcome {
+pub(crate) fn without_revisions(outcome: Outcome) -> Outcome {
     let none = Revision::default();
     match outcome {
         Outcome::Registered { .. } => Outcome::Registered {
@@ -60,7 +60,7 @@ pub(crate) fn undated(outcome: Outcome) -> Outcome {
         } => {
             let changed = std::sync::Arc::make_mut(&mut rollout);
             (changed.id, changed.route_revision) = (none, none);
-            let Outcome::Shifted(routed) = undated(Outcome::Shifted(routed)) else {
+            let Outcome::Shifted(routed) = without_revisions(Outcome::Shifted(routed)) else {
                 panic!("another kind of outcome");
             };
             Outcome::Rollout {
@@ -70,20 +70,20 @@ pub(crate) fn undated(outcome: Outcome) -> Outcome {
             }
         }
         Outcome::Synced {
-            changed, refused, ..
+            changed, rejected, ..
         } => Outcome::Synced {
             revision: none,
             changed,
-            refused,
+            rejected,
         },
         other @ Outcome::SourceChanged { .. } => other,
-        judged @ Outcome::LeasesExpired(_) => judged,
+        expiry @ Outcome::LeasesExpired(_) => expiry,
         other @ (Outcome::Forgotten { .. } | Outcome::Revoked { .. }) => other,
         version @ Outcome::ClusterVersion(_) => version,
     }
 }
 
-pub(crate) fn reborn(registry: &Registry) -> Registry {
+pub(crate) fn round_trip(registry: &Registry) -> Registry {
     let snapshot = Snapshot::decode(encode(registry).into()).unwrap();
     Registry::restore(snapshot).unwrap()
 }
@@ -96,10 +96,10 @@ proptest! {
             let command = step.command(&world.registry);
             let before = world.registry.clone();
             let planned = world.registry.plan(&command);
-            match world.ask(&command) {
+            match world.apply(&command) {
                 Ok(outcome) => {
                     check_step(&before, &world, &command, &outcome);
-                    assert_eq!(planned.map(undated), Ok(undated(outcome)));
+                    assert_eq!(planned.map(without_revisions), Ok(without_revisions(outcome)));
                 }
                 Err(rejection) => {
                     assert!(world.events.is_empty());
@@ -111,7 +111,7 @@ proptest! {
             check_invariants(&world.registry);
             check_addresses(&world.registry);
         }
-        assert_eq!(reborn(&world.registry), world.registry);
+        assert_eq!(round_trip(&world.registry), world.registry);
     }
 
     /// One replica applies all commands. Another replica starts from a snapshot of the first one,
@@ -123,17 +123,17 @@ proptest! {
         let mut other = Registry::new();
         for (i, step) in steps.iter().enumerate() {
             if i == middle {
-                other = reborn(&world.registry);
+                other = round_trip(&world.registry);
             }
             let command = step.command(&world.registry);
             let bytes = command.encode();
             let at = world.next();
-            let answer = world.ask(&command);
+            let response = world.apply(&command);
             if i >= middle {
                 let received = Command::decode(&bytes).unwrap();
                 prop_assert_eq!(&received, &command);
                 let applied = other.apply(at, &received);
-                prop_assert_eq!(&applied.outcome, &answer);
+                prop_assert_eq!(&applied.outcome, &response);
                 let events = without_audited_changes(applied.events);
                 prop_assert_eq!(&events, &world.events);
             }
@@ -147,15 +147,15 @@ proptest! {
     fn steps_back_restore_the_very_bytes(moves in vec(prop::option::weighted(0.6, targets()), 1..90)) {
         let mut world = World::default();
         for name in GROUPS {
-            world.grow("s", name, 1);
+            world.add_instances("s", name, 1);
         }
         let route = |world: &World| world.registry.view(&service("s")).unwrap().route;
         let mut routes = vec![route(&world)];
         for target in moves {
             match target {
                 Some(target) => {
-                    let asked = shift(vec![to("s", target)], forced());
-                    if world.routed(&asked).is_ok_and(|routed| routed.effect == Effect::Changed) {
+                    let request = shift(vec![to("s", target)], forced());
+                    if world.routed(&request).is_ok_and(|routed| routed.effect == Effect::Changed) {
                         routes.push(route(&world));
                     }
                 }
@@ -188,10 +188,10 @@ proptest! {
             if let Target::Canary { replace, .. } = &mut target {
                 *replace = false;
             }
-            let mut asked = to("s", target);
-            asked.policy = policy;
+            let mut request = to("s", target);
+            request.policy = policy;
             // The registry refuses a canary if no other group has weight.
-            let _ = world.ask(&shift(vec![asked], forced()));
+            let _ = world.apply(&shift(vec![request], forced()));
             earlier.push(route(&world));
         }
         let now = route(&world);
@@ -245,10 +245,10 @@ proptest! {
     ) {
         let mut world = World::with(&GROUPS.map(|name| (name, 1)));
         for command in &moves {
-            let _ = world.ask(command);
+            let _ = world.apply(command);
             check_invariants(&world.registry);
         }
-        prop_assert_eq!(reborn(&world.registry), world.registry);
+        prop_assert_eq!(round_trip(&world.registry), world.registry);
     }
 
     #[test]
@@ -277,7 +277,7 @@ proptest! {
     fn any_bytes_are_refused_or_decoded_but_never_a_panic(bytes in vec(any::<u8>(), 0..300)) {
         if let Ok(command) = Command::decode(&bytes) {
             let mut world = World::with(&[("g0", 1)]);
-            let _ = world.ask(&command);
+            let _ = world.apply(&command);
         }
         if let Ok(snapshot) = Snapshot::decode(bytes.into()) {
             let _ = Registry::restore(snapshot);

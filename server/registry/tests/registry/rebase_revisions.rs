@@ -5,22 +5,22 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::{Effect, Outcome};
-use trimtab_registry::rebase_revisions::NotLater;
+use trimtab_registry::rebase_revisions::RebaseError;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::state::Registry;
 
 use crate::invariants::views;
-use crate::properties::{reborn, undated};
-use crate::registration::{known, register_knowing};
+use crate::properties::{round_trip, without_revisions};
+use crate::registration::{known, register_with_route};
 use crate::steps::{populated, steps};
 use crate::world::*;
 
-const JUMP: u64 = 1_000_000_000;
+const REVISION_BUMP: u64 = 1_000_000_000;
 
 fn later(registry: &Registry) -> Position {
     Position {
-        index: registry.applied().index + JUMP,
+        index: registry.applied().index + REVISION_BUMP,
         term: TERM,
     }
 }
@@ -35,7 +35,7 @@ fn rebased(registry: &Registry) -> Registry {
 fn rebased_views_are_newer_and_otherwise_equal() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
-    world.ask(&register("other", "v1", "i")).unwrap();
+    world.apply(&register("other", "v1", "i")).unwrap();
     let old = views(&world.registry);
     let moved = rebased(&world.registry);
     let new = views(&moved);
@@ -54,10 +54,13 @@ fn a_position_that_is_not_later_is_refused_and_changes_nothing() {
     let applied = world.registry.applied();
     for index in [0, applied.index - 1, applied.index] {
         let mut moved = world.registry.clone();
-        let asked = Position { index, term: 9 };
+        let request = Position { index, term: 9 };
         assert_eq!(
-            moved.rebase_revisions(asked),
-            Err(NotLater { asked, applied })
+            moved.rebase_revisions(request),
+            Err(RebaseError {
+                requested: request,
+                applied
+            })
         );
         assert_eq!(moved, world.registry);
     }
@@ -74,12 +77,12 @@ fn restored_route_can_be_expected_and_a_lost_one_cannot() {
 
     world.registry = rebased(&saved);
     let expecting = |revision| {
-        let mut asked = to("s", switch("v2"));
-        asked.expected = Some(revision);
-        shift(vec![asked], change())
+        let mut request = to("s", switch("v2"));
+        request.expected = Some(revision);
+        shift(vec![request], change())
     };
-    let refused = world.ask(&expecting(lost)).unwrap_err();
-    assert!(matches!(refused, Rejection::RevisionMismatch { current, .. } if current == read));
+    let rejected = world.apply(&expecting(lost)).unwrap_err();
+    assert!(matches!(rejected, Rejection::RevisionMismatch { current, .. } if current == read));
     let routed = world.routed(&expecting(read)).unwrap();
     assert_eq!(routed.effect, Effect::Changed);
     assert!(routed.revision > lost);
@@ -91,8 +94,8 @@ fn a_rollback_restores_the_route_of_before_byte_for_byte() {
     let first = world.registry.view(&service("s")).unwrap();
     world.shift(switch("v2")).unwrap();
     world.registry = rebased(&world.registry);
-    let asked = rollback("s", Undo::Since(first.route_revision));
-    let planned = world.registry.plan(&asked).unwrap();
+    let request = rollback("s", Undo::Since(first.route_revision));
+    let planned = world.registry.plan(&request).unwrap();
     world.rollback().unwrap();
     let now = world.registry.view(&service("s")).unwrap();
     assert_eq!(now.route, first.route);
@@ -105,12 +108,15 @@ fn a_group_that_comes_back_later_is_not_the_one_a_rollback_meant() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     world.registry = rebased(&world.registry);
-    world.ask(&teardown("s", "v1", change())).unwrap();
+    world.apply(&teardown("s", "v1", change())).unwrap();
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     world.register("s", "v1", "v1-0");
-    let refused = world.rollback().unwrap_err();
-    assert!(refused.to_string().contains("torn down since"), "{refused}");
+    let rejected = world.rollback().unwrap_err();
+    assert!(
+        rejected.to_string().contains("torn down since"),
+        "{rejected}"
+    );
 }
 
 #[test]
@@ -125,10 +131,10 @@ fn leases_stay_valid_and_new_ones_have_unused_ids() {
     assert_eq!(world.lease("s", "v1-0"), replaced);
     let unknown = |result| matches!(result, Err(Rejection::NotFound(_)));
     let ready = trimtab_registry::instance::DeclaredStatus::Ready;
-    assert!(unknown(world.ask(&set_status(lost.clone(), ready))));
-    assert!(unknown(world.ask(&set_status(again.clone(), ready))));
-    let anew = world.register("s", "v1", "later");
-    assert!(anew.lease > lost.lease.max(again.lease));
+    assert!(unknown(world.apply(&set_status(lost.clone(), ready))));
+    assert!(unknown(world.apply(&set_status(again.clone(), ready))));
+    let fresh = world.register("s", "v1", "later");
+    assert!(fresh.lease > lost.lease.max(again.lease));
 }
 
 #[test]
@@ -139,18 +145,20 @@ fn restored_route_without_a_ready_instance_gives_way_to_the_newest_reported_one(
     let effective = |world: &World| {
         let view = world.registry.view(&service("s")).unwrap();
         assert_eq!(world.weights("s"), "v1=9000 v2=1000");
-        show(&view.effective_route().weights)
+        format_weights(&view.effective_route().weights)
     };
     let reports = [
         ("c", known(7, 900, &[("v3", 9_000), ("v4", 1_000)])),
         ("d", known(7, 800, &[("v2", 10_000)])),
     ];
     for (id, reported) in reports {
-        world.ask(&register_knowing("v3", id, reported)).unwrap();
+        world
+            .apply(&register_with_route("v3", id, reported))
+            .unwrap();
         assert_eq!(effective(&world), "v1=9000 v2=1000");
     }
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     assert_eq!(effective(&world), "v3=10000");
     let stored = Registry::restore(world.registry.snapshot()).unwrap();
     assert_eq!(stored, world.registry);
@@ -159,7 +167,7 @@ fn restored_route_without_a_ready_instance_gives_way_to_the_newest_reported_one(
 
     // A change by an operator removes the fallback route.
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     world.shift(switch("v2")).unwrap();
     let view = world.registry.view(&service("s")).unwrap();
     assert_eq!(view.fallback_route, None);
@@ -168,10 +176,10 @@ fn restored_route_without_a_ready_instance_gives_way_to_the_newest_reported_one(
 #[test]
 fn answered_request_is_known_after_the_restore() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    let asked = shift(vec![to("s", switch("v2"))], named("one"));
-    let before = world.routed(&asked).unwrap();
+    let request = shift(vec![to("s", switch("v2"))], named("one"));
+    let before = world.routed(&request).unwrap();
     world.registry = rebased(&world.registry);
-    let again = world.routed(&asked).unwrap();
+    let again = world.routed(&request).unwrap();
     assert_eq!(again.effect, Effect::Replayed);
     assert_eq!(again.revision, before.revision);
 }
@@ -184,38 +192,38 @@ proptest! {
         before in vec(steps(), 0..40),
         after in vec(steps(), 1..40),
     ) {
-        let mut stayed = populated();
+        let mut original = populated();
         for step in before {
-            let command = step.command(&stayed.registry);
+            let command = step.command(&original.registry);
             // A restore pauses rollouts, on purpose.
             if !matches!(command, Command::StartRollout(_)) {
-                let _ = stayed.ask(&command);
+                let _ = original.apply(&command);
             }
         }
-        let saved_at = stayed.registry.applied().revision();
-        let mut moved = World { registry: reborn(&stayed.registry), ..World::default() };
-        let at = later(&stayed.registry);
-        stayed.registry.skip(at);
+        let saved_at = original.registry.applied().revision();
+        let mut moved = World { registry: round_trip(&original.registry), ..World::default() };
+        let at = later(&original.registry);
+        original.registry.skip(at);
         moved.registry.rebase_revisions(at).unwrap();
-        prop_assert_eq!(&reborn(&moved.registry), &moved.registry);
+        prop_assert_eq!(&round_trip(&moved.registry), &moved.registry);
         for step in after {
-            let command = step.command(&stayed.registry);
+            let command = step.command(&original.registry);
             prop_assert_eq!(&step.command(&moved.registry), &command);
-            let expected = stayed.ask(&command);
-            let answer = moved.ask(&command);
-            prop_assert_eq!(&moved.events, &stayed.events);
-            if let Ok(Outcome::Registered { lease, .. }) = &answer {
+            let expected = original.apply(&command);
+            let response = moved.apply(&command);
+            prop_assert_eq!(&moved.events, &original.events);
+            if let Ok(Outcome::Registered { lease, .. }) = &response {
                 prop_assert!(*lease > at.revision());
             }
             if let (Ok(Outcome::Shifted(there)), Ok(Outcome::Shifted(here)))
-                | (Ok(Outcome::RolledBack(there)), Ok(Outcome::RolledBack(here))) = (&expected, &answer)
+                | (Ok(Outcome::RolledBack(there)), Ok(Outcome::RolledBack(here))) = (&expected, &response)
             {
                 prop_assert_eq!(here, there);
             }
-            prop_assert_eq!(answer.map(undated), expected.map(undated));
-            prop_assert_eq!(moved.registry.services().len(), stayed.registry.services().len());
-            for (old, new) in stayed.registry.services().zip(moved.registry.services()) {
-                assert_same_but_for_the_view(old, new);
+            prop_assert_eq!(response.map(without_revisions), expected.map(without_revisions));
+            prop_assert_eq!(moved.registry.services().len(), original.registry.services().len());
+            for (old, new) in original.registry.services().zip(moved.registry.services()) {
+                assert_same_except_view(old, new);
                 let touched = old.revision() > at.revision();
                 prop_assert!(touched || old.revision() <= saved_at);
                 let expected = if touched { old.revision() } else { at.revision() };
@@ -235,18 +243,18 @@ proptest! {
         let mut world = populated();
         for step in before {
             let command = step.command(&world.registry);
-            let _ = world.ask(&command);
+            let _ = world.apply(&command);
         }
         let saved = world.registry.clone();
         for step in lost {
             let command = step.command(&world.registry);
-            let _ = world.ask(&command);
+            let _ = world.apply(&command);
         }
         let (first, last) = (saved.applied().index + 1, world.registry.applied().index);
         world.registry = rebased(&saved);
         for step in after {
             let command = step.command(&world.registry);
-            let _ = world.ask(&command);
+            let _ = world.apply(&command);
         }
         let is_lost = |revision: Revision| (first..=last).contains(&revision.0);
         for found in world.registry.services() {
@@ -254,8 +262,8 @@ proptest! {
             prop_assert!(found.instances().all(|instance| !is_lost(instance.lease)));
             prop_assert!(found.history().all(|change| !is_lost(change.revision)));
             prop_assert!(found.groups().all(|group| !is_lost(group.created)));
-            let asked = rollback(found.name().as_str(), Undo::Since(Revision(last)));
-            prop_assert!(world.registry.plan(&asked).is_err());
+            let request = rollback(found.name().as_str(), Undo::Since(Revision(last)));
+            prop_assert!(world.registry.plan(&request).is_err());
         }
     }
 }

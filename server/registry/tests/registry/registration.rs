@@ -40,7 +40,7 @@ fn the_first_group_gets_all_and_others_are_dark() {
 fn dark_stays_dark_when_the_weighted_group_is_empty() {
     let mut world = World::with(&[("v1", 1)]);
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     world.register("s", "v2", "b");
     assert_eq!(world.weights("s"), "v1=10000");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK");
@@ -49,7 +49,7 @@ fn dark_stays_dark_when_the_weighted_group_is_empty() {
 #[test]
 fn registration_returns_its_lease_and_events() {
     let mut world = World::default();
-    let outcome = world.ask(&register("s", "v1", "a")).unwrap();
+    let outcome = world.apply(&register("s", "v1", "a")).unwrap();
     let (revision, lease) = (Revision(1), Revision(1));
     assert_eq!(outcome, Outcome::Registered { revision, lease });
     let key = world.lease("s", "a");
@@ -62,7 +62,7 @@ fn registration_returns_its_lease_and_events() {
     let changed = Event::ServiceChanged(service("s"));
     assert_eq!(world.events, vec![granted(key.clone()), changed.clone()]);
 
-    world.ask(&register("s", "v1", "a")).unwrap();
+    world.apply(&register("s", "v1", "a")).unwrap();
     let ended = Event::LeaseEnded { key };
     let key = world.lease("s", "a");
     assert_eq!(key.lease, Revision(2));
@@ -73,14 +73,14 @@ fn registration_returns_its_lease_and_events() {
 fn registration_replaces_the_earlier_one_and_keeps_overrides() {
     let mut world = World::with(&[("v1", 2)]);
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Drain(None)))
+        .apply(&adjust("s", "v1-0", Adjustment::Drain(None)))
         .unwrap();
     let held = Adjustment::Capacity(Some(capacity(7)));
-    world.ask(&adjust("s", "v1-0", held)).unwrap();
+    world.apply(&adjust("s", "v1-0", held)).unwrap();
 
     let mut again = spec("v1", "v1-0");
     again.capacity = capacity(300);
-    world.ask(&register_spec("s", again)).unwrap();
+    world.apply(&register_spec("s", again)).unwrap();
     let view = world.registry.view(&service("s")).unwrap();
     assert_eq!(view.instances.len(), 2);
     let instance = &view.instances[0];
@@ -92,7 +92,7 @@ fn registration_replaces_the_earlier_one_and_keeps_overrides() {
 
     // The capacity that an operator set ends with the lease. The drain stays.
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     world.register("s", "v1", "v1-0");
     let view = world.registry.view(&service("s")).unwrap();
     let instance = &view.instances[0];
@@ -102,7 +102,7 @@ fn registration_replaces_the_earlier_one_and_keeps_overrides() {
     );
 
     // Another group inherits neither.
-    world.ask(&adjust("s", "v1-0", held)).unwrap();
+    world.apply(&adjust("s", "v1-0", held)).unwrap();
     world.register("s", "v2", "v1-0");
     let view = world.registry.view(&service("s")).unwrap();
     let instance = &view.instances[0];
@@ -122,7 +122,7 @@ fn batch_registers_as_single_registrations_would() {
     together.register("s", "v0", "b");
     apart.register("s", "v0", "b");
 
-    let outcome = together.ask(&register_alike("s", &specs)).unwrap();
+    let outcome = together.apply(&register_batch("s", &specs)).unwrap();
     let at = together.registry.applied().revision();
     let (revision, lease) = (at, at);
     assert_eq!(outcome, Outcome::Registered { revision, lease });
@@ -131,21 +131,21 @@ fn batch_registers_as_single_registrations_would() {
     assert_eq!(changes.count(), 1);
 
     for spec in specs {
-        apart.ask(&register_spec("s", spec)).unwrap();
+        apart.apply(&register_spec("s", spec)).unwrap();
     }
-    let told = |world: &World| {
+    let emitted = |world: &World| {
         let view = world.registry.view(&service("s")).unwrap();
         let one = |instance: &std::sync::Arc<Instance>| {
-            let of = (
+            let service_name = (
                 instance.id().clone(),
                 instance.group().clone(),
                 instance.address().clone(),
             );
-            (of, instance.metadata(), instance.status())
+            (service_name, instance.metadata(), instance.status())
         };
         view.instances.iter().map(one).collect::<Vec<_>>()
     };
-    assert_eq!(told(&together), told(&apart));
+    assert_eq!(emitted(&together), emitted(&apart));
     assert_eq!(together.groups("s"), apart.groups("s"));
 }
 
@@ -157,27 +157,30 @@ fn batch_registers_all_instances_or_none() {
         .collect();
     let specs: Vec<_> = ids.iter().map(|id| spec("v1", id)).collect();
     // There is room for exactly one more instance.
-    world.ask(&register_alike("s", &specs[1..])).unwrap();
+    world.apply(&register_batch("s", &specs[1..])).unwrap();
     let two = [spec("v1", "i1"), spec("v1", "one-too-many")];
-    let refused = world.ask(&register_alike("s", &two)).unwrap_err();
-    assert!(matches!(refused, Rejection::Full { .. }), "{refused:?}");
+    let rejected = world.apply(&register_batch("s", &two)).unwrap_err();
+    assert!(matches!(rejected, Rejection::Full { .. }), "{rejected:?}");
     assert_eq!(world.status("s", "i1"), None);
     // Only i1 is new. An instance that is already registered needs no additional room.
     let again = [spec("v1", "i1"), spec("v1", "i2")];
-    world.ask(&register_alike("s", &again)).unwrap();
+    world.apply(&register_batch("s", &again)).unwrap();
     assert_eq!(world.status("s", "i1"), Some(Status::Ready));
 
     let mut drains = spec("v1", "i3");
     drains.status = DeclaredStatus::Draining;
-    let refused = world.ask(&register_alike("s", &[spec("v1", "i2"), drains]));
-    assert!(matches!(refused, Err(Rejection::Invalid(_))), "{refused:?}");
+    let rejected = world.apply(&register_batch("s", &[spec("v1", "i2"), drains]));
+    assert!(
+        matches!(rejected, Err(Rejection::Invalid(_))),
+        "{rejected:?}"
+    );
 }
 
 #[test]
 fn suspect_instance_is_ready_after_it_registers_again() {
     let mut world = World::with(&[("v1", 1)]);
     let lease = world.lease("s", "v1-0");
-    world.ask(&suspect(vec![lease])).unwrap();
+    world.apply(&suspect(vec![lease])).unwrap();
     assert_eq!(world.status("s", "v1-0"), Some(Status::Suspect));
     world.register("s", "v1", "v1-0");
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
@@ -188,22 +191,22 @@ fn status_is_accepted_only_under_the_present_lease() {
     let mut world = World::default();
     let mut starting = spec("v1", "a");
     starting.status = DeclaredStatus::Starting;
-    world.ask(&register_spec("s", starting)).unwrap();
+    world.apply(&register_spec("s", starting)).unwrap();
     assert_eq!(world.status("s", "a"), Some(Status::Starting));
 
     let lease = world.lease("s", "a");
     let revision = Revision(2);
     let ready = set_status(lease.clone(), DeclaredStatus::Ready);
-    assert_eq!(world.ask(&ready), Ok(Outcome::StatusSet { revision }));
+    assert_eq!(world.apply(&ready), Ok(Outcome::StatusSet { revision }));
     assert_eq!(world.events, vec![Event::ServiceChanged(service("s"))]);
     assert_eq!(world.status("s", "a"), Some(Status::Ready));
 
     // A repeated report changes nothing.
-    assert_eq!(world.ask(&ready), Ok(Outcome::StatusSet { revision }));
+    assert_eq!(world.apply(&ready), Ok(Outcome::StatusSet { revision }));
     assert!(world.events.is_empty());
 
     world.register("s", "v1", "a");
-    let rejection = world.refused(&set_status(lease, DeclaredStatus::Draining));
+    let rejection = world.rejected(&set_status(lease, DeclaredStatus::Draining));
     assert!(matches!(
         rejection,
         Rejection::NotFound(Missing::Lease { .. })
@@ -216,16 +219,16 @@ fn first_ready_instance_creates_the_route() {
     for (group, id) in [("v1", "a"), ("v2", "b"), ("v3", "c")] {
         let mut starting = spec(group, id);
         starting.status = DeclaredStatus::Starting;
-        world.ask(&register_spec("s", starting)).unwrap();
+        world.apply(&register_spec("s", starting)).unwrap();
         assert_eq!(world.registry.view(&service("s")), None);
     }
     let draining = set_status(world.lease("s", "c"), DeclaredStatus::Draining);
-    world.ask(&draining).unwrap();
+    world.apply(&draining).unwrap();
     assert_eq!(world.registry.view(&service("s")), None);
 
     for id in ["b", "a"] {
         let ready = set_status(world.lease("s", id), DeclaredStatus::Ready);
-        world.ask(&ready).unwrap();
+        world.apply(&ready).unwrap();
         let view = world.registry.view(&service("s")).unwrap();
         assert_eq!(view.route.weights.only(), Some(&group("v2")));
     }
@@ -236,7 +239,7 @@ fn a_draining_instance_does_not_register() {
     let mut world = World::default();
     let mut draining = spec("v1", "a");
     draining.status = DeclaredStatus::Draining;
-    let Rejection::Invalid(invalid) = world.refused(&register_spec("s", draining)) else {
+    let Rejection::Invalid(invalid) = world.rejected(&register_spec("s", draining)) else {
         panic!("the registration must be invalid");
     };
     assert_eq!(invalid.field, "status");
@@ -251,11 +254,11 @@ fn repeated_deregistration_is_accepted() {
         Ok(Outcome::Deregistered { existed, .. }) => existed,
         other => panic!("{other:?}"),
     };
-    assert!(existed(world.ask(&deregister(lease.clone()))));
+    assert!(existed(world.apply(&deregister(lease.clone()))));
     let ended = Event::LeaseEnded { key: lease.clone() };
     let changed = Event::ServiceChanged(service("s"));
     assert_eq!(world.events, vec![ended, changed]);
-    assert!(!existed(world.ask(&deregister(lease))));
+    assert!(!existed(world.apply(&deregister(lease))));
     assert!(world.events.is_empty());
     assert_eq!(world.status("s", "v1-0"), None);
 }
@@ -265,7 +268,7 @@ fn an_old_lease_does_not_end_a_new_one() {
     let mut world = World::with(&[("v1", 1)]);
     let old = world.lease("s", "v1-0");
     world.register("s", "v1", "v1-0");
-    world.ask(&deregister(old)).unwrap();
+    world.apply(&deregister(old)).unwrap();
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
 }
 
@@ -274,7 +277,7 @@ fn dark_group_is_removed_with_its_last_instance() {
     let mut world = World::with(&[("v1", 1), ("v2", 2)]);
     for id in ["v2-0", "v2-1"] {
         let lease = world.lease("s", id);
-        world.ask(&deregister(lease)).unwrap();
+        world.apply(&deregister(lease)).unwrap();
     }
     assert_eq!(world.groups("s"), "v1:ACTIVE");
 
@@ -288,7 +291,7 @@ fn too_many_groups_forget_the_oldest_that_is_empty() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     for i in 2..GROUPS_MAX {
         world.register("s", &format!("g{i}"), &format!("g{i}"));
     }
@@ -299,13 +302,13 @@ fn too_many_groups_forget_the_oldest_that_is_empty() {
         !world.groups("s").contains("v1:"),
         "the oldest empty group must be removed"
     );
-    let rejection = world.refused(&register("s", "too-many", "x"));
+    let rejection = world.rejected(&register("s", "too-many", "x"));
     assert!(
         rejection.to_string().contains("the limit of 100"),
         "{rejection}"
     );
 
-    let gone = world.refused(&rollback("s", Undo::Group(None)));
+    let gone = world.rejected(&rollback("s", Undo::Group(None)));
     assert!(gone.to_string().contains("torn down since"), "{gone}");
 }
 
@@ -313,12 +316,12 @@ fn too_many_groups_forget_the_oldest_that_is_empty() {
 fn too_many_instances_are_refused() {
     let mut world = World::default();
     for i in 0..INSTANCES_MAX {
-        world.ask(&register("s", "v1", &format!("i{i}"))).unwrap();
+        world.apply(&register("s", "v1", &format!("i{i}"))).unwrap();
     }
-    let rejection = world.ask(&register("s", "v1", "one-more")).unwrap_err();
+    let rejection = world.apply(&register("s", "v1", "one-more")).unwrap_err();
     assert!(rejection.to_string().contains("20000"), "{rejection}");
     // An instance that is already registered can register again.
-    world.ask(&register("s", "v1", "i0")).unwrap();
+    world.apply(&register("s", "v1", "i0")).unwrap();
 }
 
 #[test]
@@ -333,21 +336,21 @@ fn metadata_of_a_service_is_limited_in_total() {
     let room = SERVICE_METADATA_BYTES_MAX / 4_096;
     let ids: Vec<_> = (0..room).map(|number| format!("i{number}")).collect();
     let specs: Vec<_> = ids.iter().map(|id| spec_with(id, 4_096)).collect();
-    world.ask(&register_alike("s", &specs)).unwrap();
-    let refused = world.ask(&register_spec("s", spec_with("one-more", 512)));
+    world.apply(&register_batch("s", &specs)).unwrap();
+    let rejected = world.apply(&register_spec("s", spec_with("one-more", 512)));
     assert!(
-        matches!(refused, Err(Rejection::Full { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(Rejection::Full { .. })),
+        "{rejected:?}"
     );
     // A registered instance can register again, and make room for others.
     world
-        .ask(&register_spec("s", spec_with("i0", 4_096)))
+        .apply(&register_spec("s", spec_with("i0", 4_096)))
         .unwrap();
     world
-        .ask(&register_spec("s", spec_with("i0", 512)))
+        .apply(&register_spec("s", spec_with("i0", 512)))
         .unwrap();
     world
-        .ask(&register_spec("s", spec_with("one-more", 512)))
+        .apply(&register_spec("s", spec_with("one-more", 512)))
         .unwrap();
 }
 
@@ -356,9 +359,9 @@ pub(crate) fn known(cluster: u64, revision: u64, pairs: &[(&str, u32)]) -> Known
     KnownRoute {
         cluster,
         revision: Revision(revision),
-        told_at_ms: 0,
+        received_at_ms: 0,
         weights: Weights::new(pairs).unwrap(),
-        policy: every_policy(),
+        policy: full_policy(),
         first_registration_at_ms: None,
         rules: Default::default(),
         bucket_order: Vec::new(),
@@ -368,12 +371,12 @@ pub(crate) fn known(cluster: u64, revision: u64, pairs: &[(&str, u32)]) -> Known
     }
 }
 
-pub(crate) fn register_knowing(in_group: &str, id: &str, known: KnownRoute) -> Command {
-    let Command::Register(mut asked) = register("s", in_group, id) else {
+pub(crate) fn register_with_route(group_name: &str, id: &str, known: KnownRoute) -> Command {
+    let Command::Register(mut request) = register("s", group_name, id) else {
         panic!("not a registration");
     };
-    asked.known_route = Some(Box::new(known));
-    Command::Register(asked)
+    request.known_route = Some(Box::new(known));
+    Command::Register(request)
 }
 
 #[test]
@@ -387,7 +390,7 @@ fn history_records_the_identity_behind_a_first_or_reported_route() {
         };
         request.instance.registered_by = identity.clone();
         request.known_route = known_route;
-        world.ask(&Command::Register(request)).unwrap();
+        world.apply(&Command::Register(request)).unwrap();
 
         let service = world.registry.service(&service("s")).unwrap();
         assert_eq!(service.history().next().unwrap().author.identity, identity);
@@ -398,21 +401,23 @@ fn history_records_the_identity_behind_a_first_or_reported_route() {
 fn reported_route_replaces_one_from_a_first_registration_without_a_trace() {
     let mut world = World::with(&[("v2", 1)]);
     let reported = known(7, 900, &[("v1", 9_000), ("v3", 1_000)]);
-    world.ask(&register_knowing("v1", "a", reported)).unwrap();
+    world
+        .apply(&register_with_route("v1", "a", reported))
+        .unwrap();
     assert_eq!(world.weights("s"), "v1=9000 v3=1000");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK v3:ACTIVE");
     let service = world.registry.service(&service("s")).unwrap();
-    assert_eq!(service.route().unwrap().policy, every_policy());
+    assert_eq!(service.route().unwrap().policy, full_policy());
     let history: Vec<_> = service.history().collect();
     assert_eq!(history.len(), 1);
     assert_eq!(history[0].before, None);
     // The registry can be restored from a snapshot.
     let restored = Registry::restore(world.registry.snapshot()).unwrap();
     assert_eq!(restored, world.registry);
-    let refused = world.rollback().unwrap_err();
+    let rejected = world.rollback().unwrap_err();
     assert!(
-        refused.to_string().contains("knows no earlier route"),
-        "{refused}"
+        rejected.to_string().contains("knows no earlier route"),
+        "{rejected}"
     );
 }
 
@@ -427,7 +432,9 @@ fn newest_report_of_one_cluster_counts() {
     ];
     for (number, (reported, expected)) in steps.into_iter().enumerate() {
         let id = format!("i{number}");
-        world.ask(&register_knowing("v3", &id, reported)).unwrap();
+        world
+            .apply(&register_with_route("v3", &id, reported))
+            .unwrap();
         assert_eq!(world.weights("s"), expected, "after {id}");
     }
     // The groups that only the older report named do not exist any more.
@@ -450,7 +457,9 @@ fn reported_route_of_a_first_registration_loses_against_any_older_one() {
     ];
     for (number, (reported, expected)) in steps.into_iter().enumerate() {
         let id = format!("i{number}");
-        world.ask(&register_knowing("v3", &id, reported)).unwrap();
+        world
+            .apply(&register_with_route("v3", &id, reported))
+            .unwrap();
         assert_eq!(world.weights("s"), expected, "after {id}");
     }
 }
@@ -459,10 +468,10 @@ fn reported_route_of_a_first_registration_loses_against_any_older_one() {
 fn reported_route_that_is_newer_than_the_first_registration_changes_nothing() {
     let mut world = World::with(&[("v1", 1)]);
     let newer = KnownRoute {
-        told_at_ms: change().at_ms + 1,
+        received_at_ms: change().at_ms + 1,
         ..known(7, 900, &[("v2", 10_000)])
     };
-    world.ask(&register_knowing("v2", "a", newer)).unwrap();
+    world.apply(&register_with_route("v2", "a", newer)).unwrap();
     assert_eq!(world.weights("s"), "v1=10000");
 }
 
@@ -470,9 +479,11 @@ fn reported_route_that_is_newer_than_the_first_registration_changes_nothing() {
 fn reported_route_never_replaces_an_operators_change() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let switched = shift(vec![to("s", switch("v2"))], change());
-    world.ask(&switched).unwrap();
+    world.apply(&switched).unwrap();
     let reported = known(7, 900, &[("v1", 10_000)]);
-    world.ask(&register_knowing("v1", "a", reported)).unwrap();
+    world
+        .apply(&register_with_route("v1", "a", reported))
+        .unwrap();
     assert_eq!(world.weights("s"), "v2=10000");
 }
 
@@ -483,11 +494,11 @@ fn reported_route_counts_only_shortly_after_the_first_registration() {
     // The clock of a replica may be behind, so one report has an earlier time.
     for (revision, (minutes, group)) in (1..).zip([(9, "v2"), (11, "v3"), (-11, "v3")]) {
         let reported = known(7, revision, &[(group, 10_000)]);
-        let Command::Register(mut late) = register_knowing("v1", "a", reported) else {
+        let Command::Register(mut late) = register_with_route("v1", "a", reported) else {
             panic!("not a registration");
         };
         late.at_ms = late.at_ms.saturating_add_signed(minutes * MINUTE_MS);
-        world.ask(&Command::Register(late)).unwrap();
+        world.apply(&Command::Register(late)).unwrap();
         assert_eq!(world.weights("s"), "v2=10000", "after {minutes} minutes");
     }
 }
@@ -496,11 +507,11 @@ fn reported_route_counts_only_shortly_after_the_first_registration() {
 fn instance_that_restarts_is_not_ready_since_its_first_start() {
     let mut world = World::default();
     for at_ms in [1, 2] {
-        let Command::Register(mut asked) = register("s", "v1", "a") else {
+        let Command::Register(mut request) = register("s", "v1", "a") else {
             unreachable!()
         };
-        (asked.at_ms, asked.instance.status) = (at_ms, DeclaredStatus::Starting);
-        world.ask(&Command::Register(asked)).unwrap();
+        (request.at_ms, request.instance.status) = (at_ms, DeclaredStatus::Starting);
+        world.apply(&Command::Register(request)).unwrap();
     }
     let stored = world
         .registry

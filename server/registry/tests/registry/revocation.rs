@@ -8,7 +8,7 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::text::Identity;
 
-use crate::properties::reborn;
+use crate::properties::round_trip;
 use crate::world::*;
 
 const CART: &str = "spiffe://trimtab/service/cart";
@@ -17,11 +17,11 @@ const CART: &str = "spiffe://trimtab/service/cart";
 fn identity_is_revoked_until_it_is_restored() {
     let mut world = World::default();
     for (restore, changed) in [(true, false), (false, true), (false, false)] {
-        let outcome = world.ask(&revoke(CART, restore));
+        let outcome = world.apply(&revoke(CART, restore));
         let removed = Vec::new();
         assert_eq!(outcome, Ok(Outcome::Revoked { changed, removed }));
     }
-    let restored = reborn(&world.registry);
+    let restored = round_trip(&world.registry);
     let revoked: Vec<_> = restored.revoked().iter().collect();
     let [(identity, change)] = revoked[..] else {
         panic!("{revoked:?}");
@@ -31,20 +31,20 @@ fn identity_is_revoked_until_it_is_restored() {
         change.author.identity.as_str(),
         "spiffe://trimtab/operator/ann"
     );
-    world.ask(&revoke(CART, true)).unwrap();
+    world.apply(&revoke(CART, true)).unwrap();
     assert!(world.registry.revoked().is_empty());
-    let whats = world
+    let descriptions = world
         .registry
         .cluster_changes()
         .map(|change| change.description.clone());
     let expected = [format!("restore {CART}"), format!("revoke {CART}")];
-    assert_eq!(whats.collect::<Vec<_>>(), expected);
+    assert_eq!(descriptions.collect::<Vec<_>>(), expected);
 }
 
 #[test]
 fn instances_leave_with_the_identity_that_registered_them() {
     let mut world = World::with(&[("v1", 2)]);
-    let of = |identity: &str, id: &str| {
+    let service_name = |identity: &str, id: &str| {
         let registered_by = Identity::parse(identity).unwrap();
         let spec = InstanceSpec {
             registered_by,
@@ -52,17 +52,19 @@ fn instances_leave_with_the_identity_that_registered_them() {
         };
         register_spec("s", spec)
     };
-    world.ask(&of("dns:a.corp,b.corp", "a")).unwrap();
+    world
+        .apply(&service_name("dns:a.corp,b.corp", "a"))
+        .unwrap();
     let lease = world.lease("s", "a");
-    world.ask(&of(CART, "b")).unwrap();
+    world.apply(&service_name(CART, "b")).unwrap();
 
-    let outcome = world.ask(&revoke("dns:b.corp", false));
+    let outcome = world.apply(&revoke("dns:b.corp", false));
     let (changed, removed) = (true, vec![lease]);
     assert_eq!(outcome, Ok(Outcome::Revoked { changed, removed }));
     assert_eq!(world.status("s", "a"), None);
     assert_eq!(world.status("s", "b"), Some(Status::Ready));
-    let refused = world.refused(&of("dns:a.corp,b.corp", "a"));
-    assert!(matches!(refused, Rejection::Revoked(_)), "{refused}");
+    let rejected = world.rejected(&service_name("dns:a.corp,b.corp", "a"));
+    assert!(matches!(rejected, Rejection::Revoked(_)), "{rejected}");
 }
 
 #[test]
@@ -72,13 +74,13 @@ fn revoked_operator_changes_nothing_and_cannot_restore_itself() {
     let mut by_ann = change();
     by_ann.author.identity = Identity::parse(ANN).unwrap();
     let mut by_bob = revoke(ANN, false);
-    if let Command::Revoke(asked) = &mut by_bob {
-        asked.change = change();
+    if let Command::Revoke(request) = &mut by_bob {
+        request.change = change();
     }
-    world.ask(&by_bob).unwrap();
-    for refused in [revoke(ANN, true), teardown("s", "v2", by_ann)] {
-        let refused = world.refused(&refused);
-        assert!(matches!(refused, Rejection::Revoked(_)), "{refused}");
+    world.apply(&by_bob).unwrap();
+    for rejected in [revoke(ANN, true), teardown("s", "v2", by_ann)] {
+        let rejected = world.rejected(&rejected);
+        assert!(matches!(rejected, Rejection::Revoked(_)), "{rejected}");
     }
     assert_eq!(world.registry.revoked().len(), 1);
 }
@@ -86,8 +88,8 @@ fn revoked_operator_changes_nothing_and_cannot_restore_itself() {
 #[test]
 fn revocation_that_includes_the_own_identity_changes_nothing() {
     let mut world = World::default();
-    let refused = world.refused(&revoke_all(&[CART, "spiffe://trimtab/operator/ann"], false));
-    assert!(matches!(refused, Rejection::OwnIdentity(_)), "{refused}");
+    let rejected = world.rejected(&revoke_all(&[CART, "spiffe://trimtab/operator/ann"], false));
+    assert!(matches!(rejected, Rejection::OwnIdentity(_)), "{rejected}");
     assert!(world.registry.revoked().is_empty());
 }
 
@@ -96,11 +98,11 @@ fn revoked_identities_and_their_history_are_bounded() {
     let mut world = World::default();
     for number in 0..REVOKED_MAX {
         world
-            .ask(&revoke(&format!("{CART}-{number}"), false))
+            .apply(&revoke(&format!("{CART}-{number}"), false))
             .unwrap();
     }
-    let refused = world.refused(&revoke(CART, false));
-    assert!(matches!(refused, Rejection::Full { .. }), "{refused}");
+    let rejected = world.rejected(&revoke(CART, false));
+    assert!(matches!(rejected, Rejection::Full { .. }), "{rejected}");
     assert_eq!(world.registry.revoked().len(), REVOKED_MAX);
     assert_eq!(world.registry.cluster_changes().count(), HISTORY_MAX);
 }
@@ -112,17 +114,17 @@ fn thief_cannot_fill_the_list_to_escape_a_revocation() {
     by_eve.author.identity = Identity::parse(EVE).unwrap();
     let mut world = World::default();
     for number in 0..REVOKED_MAX {
-        let Command::Revoke(asked) = revoke(&format!("{CART}-{number}"), false) else {
+        let Command::Revoke(request) = revoke(&format!("{CART}-{number}"), false) else {
             unreachable!()
         };
         let change = by_eve.clone();
-        let command = Command::Revoke(Revoke { change, ..asked });
-        world.ask(&command).unwrap();
+        let command = Command::Revoke(Revoke { change, ..request });
+        world.apply(&command).unwrap();
     }
-    let refused = world.refused(&revoke(CART, false));
-    assert!(matches!(refused, Rejection::Full { .. }), "{refused}");
+    let rejected = world.rejected(&revoke(CART, false));
+    assert!(matches!(rejected, Rejection::Full { .. }), "{rejected}");
     for identity in [EVE, CART] {
-        world.ask(&revoke(identity, false)).unwrap();
+        world.apply(&revoke(identity, false)).unwrap();
         assert!(world.registry.revoked().contains_key(identity));
     }
     let newest = format!("{CART}-{}", REVOKED_MAX - 1);
@@ -151,17 +153,17 @@ fn each_change_has_an_event_even_if_its_history_is_full() {
 #[test]
 fn ended_services_are_in_the_history_of_the_cluster() {
     let mut world = World::with(&[("v1", 1)]);
-    world.ask(&teardown("s", "v1", forced())).unwrap();
-    world.grow("unused", "v1", 1);
+    world.apply(&teardown("s", "v1", forced())).unwrap();
+    world.add_instances("unused", "v1", 1);
     let lease = world.lease("unused", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
-    world.ask(&forget(&["unused", "unknown"])).unwrap();
-    let whats = world
+    world.apply(&deregister(lease)).unwrap();
+    world.apply(&forget(&["unused", "unknown"])).unwrap();
+    let descriptions = world
         .registry
         .cluster_changes()
         .map(|change| &*change.description);
     assert_eq!(
-        whats.collect::<Vec<_>>(),
+        descriptions.collect::<Vec<_>>(),
         ["forget unused", "end service s"]
     );
 }

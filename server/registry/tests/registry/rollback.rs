@@ -5,19 +5,21 @@ use trimtab_registry::history::ChangeKind;
 use trimtab_registry::limits::HISTORY_MAX;
 use trimtab_registry::outcome::Effect;
 use trimtab_registry::policy::RoutePolicy;
-use trimtab_registry::rejection::{Gone, NoWayBack, Rejection};
+use trimtab_registry::rejection::{GoneReason, Rejection, RollbackBlocked};
 use trimtab_registry::revision::Revision;
 
 use crate::world::*;
 
-fn group_of(name: &str) -> Undo {
+fn undo_group(name: &str) -> Undo {
     Undo::Group(Some(group(name)))
 }
 
 /// The reason why a rollback is refused, and the commands that the registry suggests.
-fn no_way_back(rejection: Rejection) -> (NoWayBack, Vec<String>) {
+fn rollback_blocked(rejection: Rejection) -> (RollbackBlocked, Vec<String>) {
     match rejection {
-        Rejection::NoWayBack { why, choices } => (why, choices.iter().map(describe_step).collect()),
+        Rejection::RollbackBlocked { cause, choices } => {
+            (cause, choices.iter().map(describe_step).collect())
+        }
         other => panic!("{other}"),
     }
 }
@@ -25,10 +27,10 @@ fn no_way_back(rejection: Rejection) -> (NoWayBack, Vec<String>) {
 fn change_policy(world: &mut World, times: usize) {
     for number in 0..times {
         let new = match number % 2 {
-            0 => every_policy(),
+            0 => full_policy(),
             _ => RoutePolicy::default(),
         };
-        world.ask(&policy("s", new)).unwrap();
+        world.apply(&policy("s", new)).unwrap();
     }
 }
 
@@ -48,24 +50,20 @@ fn all_steps_of_a_release_are_taken_back_at_once() {
         world.shift(canary("v2", share)).unwrap();
     }
     world.shift(switch("v2")).unwrap();
-    world.ask(&policy("s", every_policy())).unwrap();
+    world.apply(&policy("s", full_policy())).unwrap();
     let routed = world.rollback().unwrap();
     assert_eq!(world.weights("s"), "v1=10000");
     assert_eq!(routed.changes[0].kind, ChangeKind::Rollback);
     let route = &world.registry.view(&service("s")).unwrap().route;
-    assert_eq!(
-        route.policy,
-        every_policy(),
-        "the policy must stay the same"
-    );
+    assert_eq!(route.policy, full_policy(), "the policy must stay the same");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 
-    let said = unchanged(&mut world, Undo::Group(None));
+    let message = unchanged(&mut world, Undo::Group(None));
     let since = format!(
         "a rollback by ops at revision {} (release)",
         routed.revision
     );
-    assert!(said.contains(&since), "{said}");
+    assert!(message.contains(&since), "{message}");
 }
 
 #[test]
@@ -73,10 +71,10 @@ fn repeated_rollback_of_a_group_does_not_advise_a_rollback_of_the_good_release()
     let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
     world.shift(switch("v1")).unwrap();
     world.shift(canary("v2", 100)).unwrap();
-    world.routed(&rollback("s", group_of("v2"))).unwrap();
-    let said = unchanged(&mut world, group_of("v2"));
-    assert!(said.contains("no calls of s go to v2"), "{said}");
-    assert!(!said.contains(": Rollback"), "{said}");
+    world.routed(&rollback("s", undo_group("v2"))).unwrap();
+    let message = unchanged(&mut world, undo_group("v2"));
+    assert!(message.contains("no calls of s go to v2"), "{message}");
+    assert!(!message.contains(": Rollback"), "{message}");
 }
 
 #[test]
@@ -90,14 +88,14 @@ fn later_changes_do_not_push_out_what_a_rollback_needs() {
     let revision = world.rollback().unwrap().revision;
     assert_eq!(world.weights("s"), "v1=10000");
     change_policy(&mut world, HISTORY_MAX + 2);
-    let said = unchanged(&mut world, Undo::Group(None));
+    let message = unchanged(&mut world, Undo::Group(None));
     assert!(
-        said.contains(&format!("by ops at revision {revision}")),
-        "{said}"
+        message.contains(&format!("by ops at revision {revision}")),
+        "{message}"
     );
     let next = "To take v1 back (v0 100%): Rollback s v1";
-    assert!(said.contains(next), "{said}");
-    world.routed(&rollback("s", group_of("v1"))).unwrap();
+    assert!(message.contains(next), "{message}");
+    world.routed(&rollback("s", undo_group("v1"))).unwrap();
     assert_eq!(world.weights("s"), "v0=10000");
 }
 
@@ -106,8 +104,8 @@ fn return_to_an_older_release_is_not_undone() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
     world.shift(switch("v1")).unwrap();
-    let (why, choices) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
-    assert!(matches!(why, NoWayBack::Returned { .. }), "{why}");
+    let (cause, choices) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
+    assert!(matches!(cause, RollbackBlocked::Returned { .. }), "{cause}");
     assert_eq!(
         choices,
         ["To take v1 back (v2 100%, taken back before): ForceRollback s v1"]
@@ -119,7 +117,7 @@ fn return_to_an_older_release_is_not_undone() {
     world
         .shift(weights(&[("v1", 5_000), ("v2", 5_000)]))
         .unwrap();
-    let (_, choices) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
+    let (_, choices) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
     assert_eq!(
         choices,
         [
@@ -138,10 +136,10 @@ fn second_try_goes_back_to_the_route_before_it() {
     let by_switch: TakeBack = |world| {
         world.shift(switch("v1")).unwrap();
     };
-    for take_back in [by_rollback, by_switch] {
+    for roll_back in [by_rollback, by_switch] {
         let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
         world.shift(switch("v2")).unwrap();
-        take_back(&mut world);
+        roll_back(&mut world);
         assert_eq!(world.weights("s"), "v1=10000");
         world.shift(switch("v3")).unwrap();
         world.retry(canary("v2", 1_000)).unwrap();
@@ -173,8 +171,11 @@ fn release_that_lost_its_weight_to_a_shift_is_back_already() {
         shifted.groups("s"),
         "v1:ACTIVE v2:ROLLED_BACK v3:ROLLED_BACK"
     );
-    let said = unchanged(&mut shifted, Undo::Group(None));
-    assert!(said.contains("go to v2, v3 since a shift by ops"), "{said}");
+    let message = unchanged(&mut shifted, Undo::Group(None));
+    assert!(
+        message.contains("go to v2, v3 since a shift by ops"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -183,17 +184,20 @@ fn groups_that_are_gone_leave_their_share_to_the_others() {
     let before = [("v1", 5_000), ("v2", 2_000), ("v3", 3_000)];
     world.shift(weights(&before)).unwrap();
     world.shift(switch("v4")).unwrap();
-    world.ask(&teardown("s", "v1", change())).unwrap();
+    world.apply(&teardown("s", "v1", change())).unwrap();
     let routed = world.rollback().unwrap();
     assert_eq!(world.weights("s"), "v2=4000 v3=6000");
-    let said = "group v1 had 50% and is gone: the other groups get its share";
-    assert_eq!(describe_notices(&routed.warnings), said);
+    let message = "group v1 had 50% and is gone: the other groups get its share";
+    assert_eq!(describe_notices(&routed.warnings), message);
 
     world.retry(switch("v4")).unwrap();
-    world.ask(&teardown("s", "v2", change())).unwrap();
-    world.ask(&teardown("s", "v3", change())).unwrap();
-    let (why, choices) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
-    assert!(matches!(why, NoWayBack::GroupsGone { .. }), "{why}");
+    world.apply(&teardown("s", "v2", change())).unwrap();
+    world.apply(&teardown("s", "v3", change())).unwrap();
+    let (cause, choices) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
+    assert!(
+        matches!(cause, RollbackBlocked::GroupsGone { .. }),
+        "{cause}"
+    );
     assert_eq!(choices, [""; 0]);
 }
 
@@ -203,15 +207,18 @@ fn route_without_a_ready_instance_is_restored_by_force_alone() {
     world.shift(switch("v2")).unwrap();
     for id in ["v1-0", "v1-1"] {
         let lease = world.lease("s", id);
-        world.ask(&deregister(lease)).unwrap();
+        world.apply(&deregister(lease)).unwrap();
     }
     for undo in [
         Undo::Group(None),
         Undo::LastChange,
         Undo::Since(Revision(1)),
     ] {
-        let (why, choices) = no_way_back(world.refused(&rollback("s", undo)));
-        assert!(matches!(why, NoWayBack::NoneReady { .. }), "{why}");
+        let (cause, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
+        assert!(
+            matches!(cause, RollbackBlocked::NoneReady { .. }),
+            "{cause}"
+        );
         assert_eq!(choices, ["To give v3 all calls: Switch s v3"]);
     }
     let routed = world.routed(&rollback_all(&["s"], Undo::Group(None), forced()));
@@ -222,18 +229,18 @@ fn route_without_a_ready_instance_is_restored_by_force_alone() {
     );
     assert_eq!(world.weights("s"), "v1=10000");
     // The route is already restored. The warning remains, because no instance is ready.
-    let said = unchanged(&mut world, Undo::Group(None));
-    assert!(said.contains("0 of its 0 instances"), "{said}");
+    let message = unchanged(&mut world, Undo::Group(None));
+    assert!(message.contains("0 of its 0 instances"), "{message}");
 }
 
 #[test]
 fn first_release_cannot_be_taken_back() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    for undo in [Undo::Group(None), Undo::LastChange, group_of("v1")] {
-        let (_, choices) = no_way_back(world.refused(&rollback("s", undo)));
+    for undo in [Undo::Group(None), Undo::LastChange, undo_group("v1")] {
+        let (_, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
         assert_eq!(choices, ["To give v2 all calls: Switch s v2"]);
     }
-    let unknown = world.refused(&rollback("s", group_of("v9")));
+    let unknown = world.rejected(&rollback("s", undo_group("v9")));
     assert_eq!(
         unknown.to_string(),
         "service s has no group v9; it has v1, v2"
@@ -251,7 +258,7 @@ fn each_step_goes_further_back() {
         assert_eq!(world.weights("s"), expected);
         assert_eq!(routed.changes[0].kind, ChangeKind::Rollback);
     }
-    no_way_back(world.refused(&rollback("s", Undo::LastChange)));
+    rollback_blocked(world.rejected(&rollback("s", Undo::LastChange)));
 }
 
 #[test]
@@ -262,7 +269,7 @@ fn a_step_after_a_rollback_and_a_shift_goes_back_to_what_was_restored() {
     world.shift(switch("v3")).unwrap();
     world.step_back().unwrap();
     assert_eq!(world.weights("s"), "v1=10000");
-    no_way_back(world.refused(&rollback("s", Undo::LastChange)));
+    rollback_blocked(world.rejected(&rollback("s", Undo::LastChange)));
 }
 
 #[test]
@@ -292,7 +299,7 @@ fn to_the_route_of_today_changes_nothing() {
 fn an_unknown_revision_is_refused() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
-    let rejection = world.refused(&rollback("s", Undo::Since(Revision(2))));
+    let rejection = world.rejected(&rollback("s", Undo::Since(Revision(2))));
     assert_eq!(
         rejection.to_string(),
         "revision 2 is not in the history of service s, which holds changes from 1 to 3"
@@ -303,38 +310,41 @@ fn an_unknown_revision_is_refused() {
 fn a_step_names_the_group_that_was_torn_down() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
-    world.ask(&teardown("s", "v1", change())).unwrap();
-    let how = |rejection| match rejection {
-        Rejection::GroupGone { how, .. } => how,
+    world.apply(&teardown("s", "v1", change())).unwrap();
+    let reason = |rejection| match rejection {
+        Rejection::GroupGone { reason, .. } => reason,
         other => panic!("{other}"),
     };
     let step = rollback("s", Undo::LastChange);
-    assert_eq!(how(world.refused(&step)), Gone::Retiring);
+    assert_eq!(reason(world.rejected(&step)), GoneReason::Retiring);
 
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
-    assert_eq!(how(world.refused(&step)), Gone::Forgotten);
+    world.apply(&deregister(lease)).unwrap();
+    assert_eq!(reason(world.rejected(&step)), GoneReason::Forgotten);
 
     // A group that registers later under the same name is another group.
     world.register("s", "v1", "v1-0");
     let back = world.registry.applied().revision();
-    assert_eq!(how(world.refused(&step)), Gone::Replaced(back));
-    let (why, _) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
-    assert!(matches!(why, NoWayBack::GroupsGone { .. }), "{why}");
+    assert_eq!(reason(world.rejected(&step)), GoneReason::Replaced(back));
+    let (cause, _) = rollback_blocked(world.rejected(&rollback("s", Undo::Group(None))));
+    assert!(
+        matches!(cause, RollbackBlocked::GroupsGone { .. }),
+        "{cause}"
+    );
 }
 
 #[test]
 fn several_services_roll_back_together_or_not_at_all() {
     let mut world = World::default();
     for name in ["catalog", "cart"] {
-        world.grow(name, "v1", 1);
-        world.grow(name, "v2", 1);
+        world.add_instances(name, "v1", 1);
+        world.add_instances(name, "v2", 1);
     }
     world
-        .ask(&shift(vec![to("catalog", switch("v2"))], change()))
+        .apply(&shift(vec![to("catalog", switch("v2"))], change()))
         .unwrap();
     let both = rollback_all(&["catalog", "cart"], Undo::Group(None), named("back"));
-    let rejection = world.refused(&both);
+    let rejection = world.rejected(&both);
     assert!(
         rejection.to_string().contains("service cart"),
         "{rejection}"
@@ -342,7 +352,7 @@ fn several_services_roll_back_together_or_not_at_all() {
     assert_eq!(world.weights("catalog"), "v2=10000");
 
     world
-        .ask(&shift(vec![to("cart", switch("v2"))], change()))
+        .apply(&shift(vec![to("cart", switch("v2"))], change()))
         .unwrap();
     let routed = world.routed(&both).unwrap();
     assert_eq!(routed.changes.len(), 2);
@@ -362,13 +372,16 @@ fn return_to_an_older_release_is_not_undone_if_the_older_one_was_taken_back_befo
         .shift(weights(&[("v1", 1_000), ("v2", 9_000)]))
         .unwrap();
     world
-        .routed(&rollback_all(&["s"], group_of("v1"), forced()))
+        .routed(&rollback_all(&["s"], undo_group("v1"), forced()))
         .unwrap();
     assert_eq!(world.weights("s"), "v2=10000");
     world.retry(switch("v1")).unwrap();
 
-    let (why, _) = no_way_back(world.rollback().unwrap_err());
-    assert!(matches!(why, NoWayBack::Returned { .. }), "{why:?}");
+    let (cause, _) = rollback_blocked(world.rollback().unwrap_err());
+    assert!(
+        matches!(cause, RollbackBlocked::Returned { .. }),
+        "{cause:?}"
+    );
     assert_eq!(world.weights("s"), "v1=10000");
 }
 
@@ -378,7 +391,7 @@ fn step_after_a_rollback_that_kept_a_newer_policy_undoes_the_policy_alone() {
     world.shift(switch("v2")).unwrap();
     world.shift(switch("v1")).unwrap();
     world.shift(canary("v3", 1_000)).unwrap();
-    world.ask(&policy("s", every_policy())).unwrap();
+    world.apply(&policy("s", full_policy())).unwrap();
     world.rollback().unwrap();
     assert_eq!(world.weights("s"), "v1=10000");
 

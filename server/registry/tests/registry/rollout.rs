@@ -7,7 +7,7 @@ use trimtab_registry::command::{
     UpdateRollout,
 };
 use trimtab_registry::outcome::{Effect, Outcome};
-use trimtab_registry::rejection::RefusalKind;
+use trimtab_registry::rejection::RejectionKind;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Cause, Finding, Move, Plan, Rollout, State};
 use trimtab_registry::route::Weights;
@@ -16,9 +16,9 @@ use trimtab_registry::state::Registry;
 use crate::world::*;
 
 /// The request to roll out these groups of these services with the default plan.
-pub(crate) fn asked(canaries: &[(&str, &str)]) -> StartRollout {
-    let canaries = canaries.iter().map(|(of, name)| NewCanary {
-        service: service(of),
+pub(crate) fn start_request(canaries: &[(&str, &str)]) -> StartRollout {
+    let canaries = canaries.iter().map(|(service_name, name)| NewCanary {
+        service: service(service_name),
         group: group(name),
     });
     StartRollout {
@@ -30,12 +30,12 @@ pub(crate) fn asked(canaries: &[(&str, &str)]) -> StartRollout {
 }
 
 pub(crate) fn start(canaries: &[(&str, &str)]) -> Command {
-    Command::StartRollout(asked(canaries))
+    Command::StartRollout(start_request(canaries))
 }
 
-pub(crate) fn steering(of: &str, action: Action, change: Change) -> UpdateRollout {
+pub(crate) fn update_request(service_name: &str, action: Action, change: Change) -> UpdateRollout {
     UpdateRollout {
-        service: service(of),
+        service: service(service_name),
         action,
         expected_id: None,
         group: None,
@@ -45,13 +45,16 @@ pub(crate) fn steering(of: &str, action: Action, change: Change) -> UpdateRollou
     }
 }
 
-pub(crate) fn steer(action: Action) -> Command {
-    Command::UpdateRollout(steering("s", action, change()))
+pub(crate) fn update_rollout(action: Action) -> Command {
+    Command::UpdateRollout(update_request("s", action, change()))
 }
 
 /// The move that a leader decides for the newest rollout of a service.
-pub(crate) fn decided(registry: &Registry, of: &str, to: Move) -> MoveRollout {
-    let rollout = registry.rollouts().of_service(&service(of)).next();
+pub(crate) fn move_request(registry: &Registry, service_name: &str, to: Move) -> MoveRollout {
+    let rollout = registry
+        .rollouts()
+        .for_service(&service(service_name))
+        .next();
     MoveRollout {
         term: TERM,
         id: rollout.map(|rollout| rollout.id).unwrap_or_default(),
@@ -70,31 +73,32 @@ impl World {
     /// Service "s" with the groups v1, v2 and v3, and a rollout of v2 at its first step.
     pub(crate) fn rolling_out() -> Self {
         let mut world = Self::with(&[("v1", 4), ("v2", 4), ("v3", 4)]);
-        world.ask(&start(&[("s", "v2")])).unwrap();
+        world.apply(&start(&[("s", "v2")])).unwrap();
         world
     }
 
     pub(crate) fn rollout(&self) -> Arc<Rollout> {
-        let mut rollouts = self.registry.rollouts().of_service(&service("s"));
+        let mut rollouts = self.registry.rollouts().for_service(&service("s"));
         Arc::clone(rollouts.next().unwrap())
     }
 
     pub(crate) fn move_to(&self, to: Move) -> Command {
-        Command::MoveRollout(decided(&self.registry, "s", to))
+        Command::MoveRollout(move_request(&self.registry, "s", to))
     }
 
-    pub(crate) fn moved(&mut self, to: Move) {
-        self.ask(&self.move_to(to)).unwrap();
+    pub(crate) fn apply_move(&mut self, to: Move) {
+        self.apply(&self.move_to(to)).unwrap();
     }
 
     /// The state of the rollout and the weights of "s", in the format "held: v1=9900 v2=100".
-    pub(crate) fn stage(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         format!("{}: {}", self.rollout().state, self.weights("s"))
     }
 
-    pub(crate) fn remove(&mut self, of: &str, ids: &[&str]) {
+    pub(crate) fn remove(&mut self, service_name: &str, ids: &[&str]) {
         for id in ids {
-            self.ask(&deregister(self.lease(of, id))).unwrap();
+            self.apply(&deregister(self.lease(service_name, id)))
+                .unwrap();
         }
     }
 }
@@ -104,50 +108,53 @@ fn each_step_changes_state_and_weights_at_one_revision() {
     let mut world = World::rolling_out();
     for share in [100, 500, 2_500, 5_000, 9_000] {
         let rest = 10_000 - share;
-        assert_eq!(world.stage(), format!("progressing: v1={rest} v2={share}"));
+        assert_eq!(
+            world.summary(),
+            format!("progressing: v1={rest} v2={share}")
+        );
         assert_eq!(world.rollout().revision, world.route_revision("s"));
-        world.moved(Move::Advance);
+        world.apply_move(Move::Advance);
     }
-    assert_eq!(world.stage(), "done: v2=10000");
+    assert_eq!(world.summary(), "done: v2=10000");
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE v3:DARK");
     assert_eq!(world.rollout().checkpoint, vec![1, 2, 3]);
-    world.refused(&world.move_to(Move::RollBack));
+    world.rejected(&world.move_to(Move::RollBack));
 }
 
 #[test]
 fn move_of_another_term_or_from_an_earlier_state_is_refused() {
     let mut world = World::rolling_out();
-    let advance = decided(&world.registry, "s", Move::Advance);
-    world.refused(&Command::MoveRollout(MoveRollout {
+    let advance = move_request(&world.registry, "s", Move::Advance);
+    world.rejected(&Command::MoveRollout(MoveRollout {
         term: TERM - 1,
         ..advance.clone()
     }));
     let advance = Command::MoveRollout(advance);
-    world.ask(&advance).unwrap();
-    assert_eq!(world.refused(&advance).kind(), RefusalKind::Outdated);
+    world.apply(&advance).unwrap();
+    assert_eq!(world.rejected(&advance).kind(), RejectionKind::Outdated);
 
     let advance = world.move_to(Move::Advance);
-    world.ask(&steer(Action::Pause)).unwrap();
-    world.refused(&advance);
+    world.apply(&update_rollout(Action::Pause)).unwrap();
+    world.rejected(&advance);
     for to in [Move::Advance, Move::Hold, Move::Continue] {
-        world.refused(&world.move_to(to));
+        world.rejected(&world.move_to(to));
     }
-    world.moved(Move::RollBack);
-    assert_eq!(world.stage(), "rolled back: v1=10000");
+    world.apply_move(Move::RollBack);
+    assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 /// A canary can have more calls than the first step gives it, so that this step raises the control.
 #[test]
 fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
     let mut world = World::with(&[("v1", 4), ("v2", 4)]);
-    world.grow("t", "v1", 200);
-    world.grow("t", "v2", 1);
+    world.add_instances("t", "v1", 200);
+    world.add_instances("t", "v2", 1);
     world.shift(canary("v2", 5_000)).unwrap();
-    world.ask(&start(&[("s", "v2"), ("t", "v2")])).unwrap();
+    world.apply(&start(&[("s", "v2"), ("t", "v2")])).unwrap();
     world.remove("s", &["v1-0", "v1-1"]);
     world.register("t", "v2", "late");
 
-    world.refused(&world.move_to(Move::Advance));
+    world.rejected(&world.move_to(Move::Advance));
     let reason = world
         .registry
         .check_next_step(&world.rollout())
@@ -160,9 +167,9 @@ fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
         "{reason:?}"
     );
 
-    world.grow("s", "v1", 4);
-    world.moved(Move::Advance);
-    assert_eq!(world.stage(), "progressing: v1=9900 v2=100");
+    world.add_instances("s", "v1", 4);
+    world.apply_move(Move::Advance);
+    assert_eq!(world.summary(), "progressing: v1=9900 v2=100");
 }
 
 #[test]
@@ -172,36 +179,42 @@ fn steps_wait_for_the_capacity_of_the_canary() {
         steps: vec![2_500, 5_000],
         ..Plan::default()
     };
-    let asked = StartRollout {
+    let request = StartRollout {
         plan,
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     };
-    world.ask(&Command::StartRollout(asked)).unwrap();
-    assert_eq!(world.stage(), "starting: v1=10000");
+    world.apply(&Command::StartRollout(request)).unwrap();
+    assert_eq!(world.summary(), "starting: v1=10000");
     assert_eq!(world.rollout().finding.cause, Cause::CanaryTooSmall);
-    world.refused(&world.move_to(Move::Advance));
+    world.rejected(&world.move_to(Move::Advance));
 
-    world.grow("s", "v2", 8);
-    world.moved(Move::Advance);
-    let refusal = world.refused(&world.move_to(Move::Advance)).to_string();
-    assert!(refusal.contains("capacity 800, and needs 900"), "{refusal}");
-    world.grow("s", "v2", 9);
-    world.moved(Move::Advance);
-    assert_eq!(world.stage(), "progressing: v1=5000 v2=5000");
-    let refusal = world.refused(&steer(Action::Promote)).to_string();
-    assert!(refusal.ends_with("Start more instances"), "{refusal}");
+    world.add_instances("s", "v2", 8);
+    world.apply_move(Move::Advance);
+    let rejection = world.rejected(&world.move_to(Move::Advance)).to_string();
+    assert!(
+        rejection.contains("capacity 800, and needs 900"),
+        "{rejection}"
+    );
+    world.add_instances("s", "v2", 9);
+    world.apply_move(Move::Advance);
+    assert_eq!(world.summary(), "progressing: v1=5000 v2=5000");
+    let rejection = world.rejected(&update_rollout(Action::Promote)).to_string();
+    assert!(rejection.ends_with("Start more instances"), "{rejection}");
 }
 
 #[test]
 fn control_that_shrinks_stops_the_steps_at_a_quarter_until_an_operator_promotes() {
     let mut world = World::rolling_out();
     world.remove("s", &["v1-0", "v1-1"]);
-    world.moved(Move::Advance);
-    world.moved(Move::Advance);
-    let refusal = world.refused(&world.move_to(Move::Advance)).to_string();
-    assert!(refusal.contains("cannot take all calls back"), "{refusal}");
-    world.ask(&steer(Action::PromoteAll)).unwrap();
-    assert_eq!(world.stage(), "done: v2=10000");
+    world.apply_move(Move::Advance);
+    world.apply_move(Move::Advance);
+    let rejection = world.rejected(&world.move_to(Move::Advance)).to_string();
+    assert!(
+        rejection.contains("cannot take all calls back"),
+        "{rejection}"
+    );
+    world.apply(&update_rollout(Action::PromoteAll)).unwrap();
+    assert_eq!(world.summary(), "done: v2=10000");
     let message = &world.rollout().finding.message;
     assert!(message.contains("without a verdict"), "{message}");
 }
@@ -210,68 +223,70 @@ fn control_that_shrinks_stops_the_steps_at_a_quarter_until_an_operator_promotes(
 fn rollback_to_a_control_without_ready_instances_needs_force() {
     let mut world = World::rolling_out();
     world.remove("s", &["v1-0", "v1-1", "v1-2", "v1-3"]);
-    world.refused(&world.move_to(Move::RollBack));
-    world.refused(&steer(Action::Abort));
-    let abort = steering("s", Action::Abort, forced());
-    world.ask(&Command::UpdateRollout(abort)).unwrap();
-    assert_eq!(world.stage(), "rolled back: v1=10000");
+    world.rejected(&world.move_to(Move::RollBack));
+    world.rejected(&update_rollout(Action::Abort));
+    let abort = update_request("s", Action::Abort, forced());
+    world.apply(&Command::UpdateRollout(abort)).unwrap();
+    assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 #[test]
 fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
     let mut world = World::rolling_out();
-    world.moved(Move::Advance);
+    world.apply_move(Move::Advance);
     let first = world.rollout();
-    let joined = world.ask(&start(&[("s", "v2")])).unwrap();
+    let joined = world.apply(&start(&[("s", "v2")])).unwrap();
     assert!(matches!(joined, Outcome::Rollout { joined: true, rollout, .. } if rollout == first));
-    let refusal = world.refused(&start(&[("s", "v3")])).to_string();
-    assert!(refusal.contains("another live rollout"), "{refusal}");
+    let rejection = world.rejected(&start(&[("s", "v3")])).to_string();
+    assert!(rejection.contains("another live rollout"), "{rejection}");
 
     let replacing = |name| StartRollout {
         replace: true,
-        ..asked(&[("s", name)])
+        ..start_request(&[("s", name)])
     };
     // v1 would have all calls after the rollback of v2.
-    world.refused(&Command::StartRollout(replacing("v1")));
-    world.ask(&Command::StartRollout(replacing("v3"))).unwrap();
+    world.rejected(&Command::StartRollout(replacing("v1")));
+    world
+        .apply(&Command::StartRollout(replacing("v3")))
+        .unwrap();
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK v3:DARK");
     let replaced = world.registry.rollouts().get(first.id).unwrap();
     assert_eq!(replaced.state, State::RolledBack);
-    world.moved(Move::Advance);
-    assert_eq!(world.stage(), "progressing: v1=9900 v3=100");
+    world.apply_move(Move::Advance);
+    assert_eq!(world.summary(), "progressing: v1=9900 v3=100");
 }
 
 #[test]
 fn start_joins_a_rollout_that_is_done_only_while_its_group_has_all_calls() {
     let mut world = World::rolling_out();
-    world.ask(&steer(Action::PromoteAll)).unwrap();
-    world.ask(&start(&[("s", "v2")])).unwrap();
-    assert_eq!(world.stage(), "done: v2=10000");
+    world.apply(&update_rollout(Action::PromoteAll)).unwrap();
+    world.apply(&start(&[("s", "v2")])).unwrap();
+    assert_eq!(world.summary(), "done: v2=10000");
     world.shift(switch("v3")).unwrap();
-    world.refused(&steer(Action::Abort));
+    world.rejected(&update_rollout(Action::Abort));
 
-    let stale = world.refused(&start(&[("s", "v2")]));
+    let stale = world.rejected(&start(&[("s", "v2")]));
     assert_eq!(stale.overrides(), ["retry"]);
     let retry = StartRollout {
         change: retried(),
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     };
-    world.ask(&Command::StartRollout(retry)).unwrap();
-    assert_eq!(world.stage(), "progressing: v2=100 v3=9900");
+    world.apply(&Command::StartRollout(retry)).unwrap();
+    assert_eq!(world.summary(), "progressing: v2=100 v3=9900");
 }
 
 #[test]
 fn group_that_was_rolled_back_needs_a_retry() {
     let mut world = World::rolling_out();
-    world.moved(Move::RollBack);
-    let refusal = world.refused(&start(&[("s", "v2")])).to_string();
-    assert!(refusal.contains("(a reason)"), "{refusal}");
-    let asked = StartRollout {
+    world.apply_move(Move::RollBack);
+    let rejection = world.rejected(&start(&[("s", "v2")])).to_string();
+    assert!(rejection.contains("(a reason)"), "{rejection}");
+    let request = StartRollout {
         change: retried(),
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     };
-    world.ask(&Command::StartRollout(asked)).unwrap();
-    assert_eq!(world.stage(), "progressing: v1=9900 v2=100");
+    world.apply(&Command::StartRollout(request)).unwrap();
+    assert_eq!(world.summary(), "progressing: v1=9900 v2=100");
 }
 
 #[test]
@@ -279,19 +294,19 @@ fn repeated_requests_start_and_promote_once() {
     let mut world = World::with(&[("v1", 4), ("v2", 4)]);
     let start = Command::StartRollout(StartRollout {
         change: named("start"),
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     });
-    let promote = Command::UpdateRollout(steering("s", Action::Promote, named("promote")));
+    let promote = Command::UpdateRollout(update_request("s", Action::Promote, named("promote")));
     for command in [&start, &promote, &promote] {
-        world.ask(command).unwrap();
+        world.apply(command).unwrap();
     }
-    assert_eq!(world.stage(), "progressing: v1=9500 v2=500");
+    assert_eq!(world.summary(), "progressing: v1=9500 v2=500");
     world.rollback().unwrap();
-    let Outcome::Rollout { routed, .. } = world.ask(&start).unwrap() else {
+    let Outcome::Rollout { routed, .. } = world.apply(&start).unwrap() else {
         panic!("not the outcome of a rollout");
     };
     assert_eq!(routed.effect, Effect::Replayed);
-    assert_eq!(world.stage(), "rolled back: v1=10000");
+    assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 #[test]
@@ -300,20 +315,20 @@ fn result_of_a_check_resumes_only_the_pause_for_that_check() {
     let checked = |step| {
         Command::UpdateRollout(UpdateRollout {
             checked_step: Some(step),
-            ..steering("s", Action::Resume, change())
+            ..update_request("s", Action::Resume, change())
         })
     };
-    world.moved(Move::Pause);
-    world.refused(&checked(1));
-    world.ask(&steer(Action::Pause)).unwrap();
-    world.refused(&checked(0));
-    world.ask(&steer(Action::Resume)).unwrap();
+    world.apply_move(Move::Pause);
+    world.rejected(&checked(1));
+    world.apply(&update_rollout(Action::Pause)).unwrap();
+    world.rejected(&checked(0));
+    world.apply(&update_rollout(Action::Resume)).unwrap();
     assert_eq!(world.rollout().resumed_from, Cause::None);
 
-    world.moved(Move::Pause);
-    world.ask(&checked(0)).unwrap();
+    world.apply_move(Move::Pause);
+    world.apply(&checked(0)).unwrap();
     assert_eq!(world.rollout().resumed_from, Cause::Check);
-    world.moved(Move::Advance);
+    world.apply_move(Move::Advance);
     assert_eq!(world.rollout().resumed_from, Cause::None);
 }
 
@@ -345,12 +360,12 @@ fn invalid_plans_are_refused() {
             "1 s to 24 h",
         ),
     ] {
-        let asked = StartRollout {
+        let request = StartRollout {
             plan,
-            ..asked(&[("s", "v2")])
+            ..start_request(&[("s", "v2")])
         };
-        let refusal = world.refused(&Command::StartRollout(asked)).to_string();
-        assert!(refusal.contains(rule), "{refusal}");
+        let rejection = world.rejected(&Command::StartRollout(request)).to_string();
+        assert!(rejection.contains(rule), "{rejection}");
     }
 }
 
@@ -359,23 +374,23 @@ fn registry_has_at_most_1000_live_rollouts_and_10_ended_ones_for_a_service() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let retry = Command::StartRollout(StartRollout {
         change: retried(),
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     });
     for _ in 0..12 {
-        world.ask(&retry).unwrap();
-        world.moved(Move::RollBack);
+        world.apply(&retry).unwrap();
+        world.apply_move(Move::RollBack);
     }
     assert_eq!(
-        world.registry.rollouts().of_service(&service("s")).count(),
+        world.registry.rollouts().for_service(&service("s")).count(),
         10
     );
     assert_eq!(world.registry.rollouts().closed().count(), 10);
     for name in (0..1_000).map(|number| format!("s{number}")) {
         world.register(&name, "v1", &format!("{name}-a"));
         world.register(&name, "v2", &format!("{name}-b"));
-        world.ask(&start(&[(&name, "v2")])).unwrap();
+        world.apply(&start(&[(&name, "v2")])).unwrap();
     }
-    assert_eq!(world.refused(&retry).kind(), RefusalKind::Full);
+    assert_eq!(world.rejected(&retry).kind(), RejectionKind::Full);
 }
 
 #[test]
@@ -384,7 +399,7 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
     let known_route = KnownRoute {
         cluster: 7,
         revision: Revision(9),
-        told_at_ms: 0,
+        received_at_ms: 0,
         weights: Weights::new(shares).unwrap(),
         policy: Default::default(),
         first_registration_at_ms: None,
@@ -403,26 +418,26 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
         known_route: Some(Box::new(known_route)),
         started: None,
     };
-    world.ask(&Command::Register(report)).unwrap();
-    world.grow("s", "v2", 1);
+    world.apply(&Command::Register(report)).unwrap();
+    world.add_instances("s", "v2", 1);
 
     let bake = Command::StartRollout(StartRollout {
         plan: Plan {
             is_bake: true,
             ..Plan::default()
         },
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     });
     let switch = ServiceShift {
         min_ready: Some(1),
         ..to("s", switch("v2"))
     };
     let switch = shift(vec![switch], change());
-    world.ask(&bake).unwrap();
-    assert_eq!(world.refused(&switch).overrides(), ["force"]);
+    world.apply(&bake).unwrap();
+    assert_eq!(world.rejected(&switch).overrides(), ["force"]);
 
-    world.ask(&steer(Action::Promote)).unwrap();
-    world.ask(&switch).unwrap();
-    world.ask(&bake).unwrap();
-    assert_eq!(world.stage(), "progressing: v2=10000");
+    world.apply(&update_rollout(Action::Promote)).unwrap();
+    world.apply(&switch).unwrap();
+    world.apply(&bake).unwrap();
+    assert_eq!(world.summary(), "progressing: v2=10000");
 }

@@ -6,13 +6,13 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
 
-use crate::rollout::{asked, start, steer, steering};
+use crate::rollout::{start, start_request, update_request, update_rollout};
 use crate::world::*;
 
 fn abort_v2() -> Command {
     Command::UpdateRollout(UpdateRollout {
         group: Some(group("v2")),
-        ..steering("s", Action::Abort, change())
+        ..update_request("s", Action::Abort, change())
     })
 }
 
@@ -32,13 +32,13 @@ fn in_each_state() -> Vec<World> {
             steps: vec![5_000],
             ..Plan::default()
         };
-        let asked = StartRollout {
+        let request = StartRollout {
             plan,
-            ..asked(&[("s", "v2")])
+            ..start_request(&[("s", "v2")])
         };
-        world.ask(&Command::StartRollout(asked)).unwrap();
-        world.grow("s", "v2", 4);
-        moves.iter().for_each(|to| world.moved(*to));
+        world.apply(&Command::StartRollout(request)).unwrap();
+        world.add_instances("s", "v2", 4);
+        moves.iter().for_each(|to| world.apply_move(*to));
         world
     };
     let worlds: Vec<World> = moves.into_iter().map(world).collect();
@@ -58,7 +58,7 @@ fn two_services() -> World {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.register("t", "v1", "t-a");
     world.register("t", "v2", "t-b");
-    world.ask(&start(&[("t", "v2"), ("s", "v2")])).unwrap();
+    world.apply(&start(&[("t", "v2"), ("s", "v2")])).unwrap();
     world
 }
 
@@ -68,12 +68,12 @@ fn rollback_and_abort_work_in_each_state() {
     for command in [rollback("s", Undo::Group(None)), by_name, abort_v2()] {
         for mut world in in_each_state() {
             let late_move = world.move_to(Move::Advance);
-            world.ask(&command).unwrap();
-            assert_eq!(world.stage(), "rolled back: v1=10000", "{command:?}");
+            world.apply(&command).unwrap();
+            assert_eq!(world.summary(), "rolled back: v1=10000", "{command:?}");
             assert_eq!(world.groups("s"), "v0:STANDBY v1:ACTIVE v2:ROLLED_BACK");
-            world.refused(&late_move);
-            world.refused(&steer(Action::Promote));
-            world.ask(&abort_v2()).unwrap();
+            world.rejected(&late_move);
+            world.rejected(&update_rollout(Action::Promote));
+            world.apply(&abort_v2()).unwrap();
         }
     }
 }
@@ -82,32 +82,32 @@ fn rollback_and_abort_work_in_each_state() {
 fn rollback_is_not_refused_because_a_job_resumed_the_rollout_meanwhile() {
     let mut world = World::rolling_out();
     let started = Some(world.registry.applied().revision());
-    world.ask(&steer(Action::Resume)).unwrap();
+    world.apply(&update_rollout(Action::Resume)).unwrap();
     let change = Change {
         started,
         ..change()
     };
     world
-        .ask(&rollback_all(&["s"], Undo::Group(None), change))
+        .apply(&rollback_all(&["s"], Undo::Group(None), change))
         .unwrap();
-    assert_eq!(world.stage(), "rolled back: v1=10000");
+    assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 #[test]
 fn switch_to_another_group_takes_a_live_rollout_over() {
     for mut world in in_each_state().into_iter().take(4) {
         world.shift(switch("v1")).unwrap();
-        assert_eq!(world.stage(), "taken over: v1=10000");
-        world.refused(&world.move_to(Move::Advance));
+        assert_eq!(world.summary(), "taken over: v1=10000");
+        world.rejected(&world.move_to(Move::Advance));
     }
 }
 
 #[test]
 fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
     let mut world = two_services();
-    world.grow("s", "v3", 4);
+    world.add_instances("s", "v3", 4);
     world.shift(switch("v3")).unwrap();
-    let Ok(Outcome::Rollout { routed, .. }) = world.ask(&abort_v2()) else {
+    let Ok(Outcome::Rollout { routed, .. }) = world.apply(&abort_v2()) else {
         panic!("the abort was refused");
     };
     let warnings = describe_notices(&routed.warnings);
@@ -119,12 +119,12 @@ fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
 #[test]
 fn rollback_of_the_last_step_takes_the_rollout_over() {
     let mut world = World::rolling_out();
-    world.moved(Move::Advance);
+    world.apply_move(Move::Advance);
     let warnings = describe_notices(&world.step_back().unwrap().warnings);
     assert!(warnings.contains("is not judged any more"), "{warnings}");
-    assert_eq!(world.stage(), "taken over: v1=9900 v2=100");
-    world.ask(&abort_v2()).unwrap();
-    assert_eq!(world.stage(), "rolled back: v1=10000");
+    assert_eq!(world.summary(), "taken over: v1=9900 v2=100");
+    world.apply(&abort_v2()).unwrap();
+    assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 #[test]
@@ -139,19 +139,19 @@ fn other_shifts_and_teardowns_are_refused_also_with_force_but_a_policy_passes() 
     let shifts = targets.map(|target| shift(vec![to("s", target)], forced()));
     let teardowns = ["v1", "v2"].map(|name| teardown("s", name, forced()));
     for command in shifts.iter().chain(&teardowns) {
-        let refusal = describe_notices(&[(&world.refused(command)).into()]);
+        let rejection = describe_notices(&[(&world.rejected(command)).into()]);
         assert!(
-            refusal.contains("Promote s v2") && refusal.contains("Abort s v2"),
-            "{refusal}"
+            rejection.contains("Promote s v2") && rejection.contains("Abort s v2"),
+            "{rejection}"
         );
     }
-    world.ask(&teardown("s", "v3", change())).unwrap();
-    world.ask(&policy("s", every_policy())).unwrap();
-    world.moved(Move::Advance);
-    assert_eq!(world.stage(), "progressing: v1=9500 v2=500");
-    world.moved(Move::RollBack);
+    world.apply(&teardown("s", "v3", change())).unwrap();
+    world.apply(&policy("s", full_policy())).unwrap();
+    world.apply_move(Move::Advance);
+    assert_eq!(world.summary(), "progressing: v1=9500 v2=500");
+    world.apply_move(Move::RollBack);
     let view = world.registry.view(&service("s")).unwrap();
-    assert_eq!(view.route.policy, every_policy());
+    assert_eq!(view.route.policy, full_policy());
 }
 
 #[test]
@@ -160,20 +160,20 @@ fn rollback_restores_the_weights_of_several_controls() {
     world
         .shift(weights(&[("v1", 3_333), ("v2", 6_667)]))
         .unwrap();
-    world.ask(&start(&[("s", "v3")])).unwrap();
-    (0..4).for_each(|_| world.moved(Move::Advance));
-    world.moved(Move::RollBack);
-    assert_eq!(world.stage(), "rolled back: v1=3333 v2=6667");
+    world.apply(&start(&[("s", "v3")])).unwrap();
+    (0..4).for_each(|_| world.apply_move(Move::Advance));
+    world.apply_move(Move::RollBack);
+    assert_eq!(world.summary(), "rolled back: v1=3333 v2=6667");
 }
 
 #[test]
 fn services_of_one_rollout_move_and_roll_back_together() {
     let mut world = two_services();
-    world.moved(Move::Advance);
+    world.apply_move(Move::Advance);
     assert_eq!(world.weights("t"), "v1=9500 v2=500");
     assert_eq!(world.route_revision("s"), world.route_revision("t"));
     assert_eq!(world.rollback().unwrap().changes.len(), 2);
-    assert_eq!(world.stage(), "rolled back: v1=10000");
+    assert_eq!(world.summary(), "rolled back: v1=10000");
     assert_eq!(world.groups("t"), "v1:ACTIVE v2:ROLLED_BACK");
 }
 
@@ -186,7 +186,7 @@ fn rollback_of_one_service_wins_although_another_has_no_way_back() {
         warnings.contains("v2 of service t keeps 1% of the calls"),
         "{warnings}"
     );
-    assert_eq!(world.stage(), "taken over: v1=10000");
+    assert_eq!(world.summary(), "taken over: v1=10000");
 }
 
 #[test]
@@ -196,31 +196,31 @@ fn teardown_after_the_end_is_cancelled_when_the_control_gets_calls_again() {
         teardown_after_seconds: Some(60),
         ..Plan::default()
     };
-    let asked = StartRollout {
+    let request = StartRollout {
         plan,
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     };
-    world.ask(&Command::StartRollout(asked)).unwrap();
-    world.ask(&steer(Action::PromoteAll)).unwrap();
+    world.apply(&Command::StartRollout(request)).unwrap();
+    world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     assert!(world.rollout().awaits_teardown);
     world.retry(canary("v1", 100)).unwrap();
     assert_eq!(world.registry.rollouts().open().len(), 0);
 }
 
 /// Ships `count` releases with a teardown timer, stopping each one once it has been replaced.
-fn ship_with_timers(world: &mut World, name: &str, count: usize) {
+fn complete_with_timers(world: &mut World, name: &str, count: usize) {
     let mut previous = world.register(name, "v0", &format!("{name}-v0"));
     for number in 1..=count {
         let release = format!("v{number}");
         let lease = world.register(name, &release, &format!("{name}-{release}"));
 
-        let mut request = asked(&[(name, release.as_str())]);
+        let mut request = start_request(&[(name, release.as_str())]);
         request.plan.teardown_after_seconds = Some(86_400);
-        world.ask(&Command::StartRollout(request)).unwrap();
-        let promote = steering(name, Action::PromoteAll, change());
-        world.ask(&Command::UpdateRollout(promote)).unwrap();
+        world.apply(&Command::StartRollout(request)).unwrap();
+        let promote = update_request(name, Action::PromoteAll, change());
+        world.apply(&Command::UpdateRollout(promote)).unwrap();
 
-        world.ask(&deregister(previous)).unwrap();
+        world.apply(&deregister(previous)).unwrap();
         previous = lease;
     }
 }
@@ -229,28 +229,28 @@ fn ship_with_timers(world: &mut World, name: &str, count: usize) {
 fn teardown_timers_do_not_count_toward_the_rollout_limit() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     for number in 0..ANALYZED_ROLLOUTS_MAX / 20 {
-        ship_with_timers(&mut world, &format!("busy{number}"), 20);
+        complete_with_timers(&mut world, &format!("busy{number}"), 20);
     }
     assert_eq!(
         world.registry.rollouts().open().len(),
         ANALYZED_ROLLOUTS_MAX
     );
-    world.ask(&start(&[("s", "v2")])).unwrap();
+    world.apply(&start(&[("s", "v2")])).unwrap();
 }
 
 #[test]
 fn teardown_timers_of_removed_groups_do_not_accumulate() {
     let mut world = World::with(&[]);
-    ship_with_timers(&mut world, "s", GROUPS_MAX + 20);
+    complete_with_timers(&mut world, "s", GROUPS_MAX + 20);
     assert_eq!(world.registry.rollouts().open().len(), GROUPS_MAX - 1);
 }
 
 #[test]
 fn forgetting_a_service_drops_its_teardown_timers() {
     let mut world = World::with(&[]);
-    ship_with_timers(&mut world, "s", 3);
+    complete_with_timers(&mut world, "s", 3);
     world.remove("s", &["s-v3"]);
-    world.ask(&forget(&["s"])).unwrap();
+    world.apply(&forget(&["s"])).unwrap();
     assert_eq!(world.registry.rollouts().open().len(), 0);
 }
 
@@ -258,11 +258,11 @@ fn forgetting_a_service_drops_its_teardown_timers() {
 fn live_rollout_is_dropped_when_its_last_service_is_forgotten() {
     let mut world = two_services();
     world.remove("t", &["t-a", "t-b"]);
-    world.ask(&forget(&["t"])).unwrap();
+    world.apply(&forget(&["t"])).unwrap();
     assert!(world.rollout().is_live());
 
     world.remove("s", &["v1-0", "v1-1", "v2-0", "v2-1"]);
-    world.ask(&forget(&["s"])).unwrap();
+    world.apply(&forget(&["s"])).unwrap();
     assert_eq!(world.registry.rollouts().open().len(), 0);
 }
 
@@ -285,22 +285,24 @@ fn restore_from_a_backup_pauses_live_rollouts() {
 fn rollback_that_names_the_control_gives_the_canary_no_calls_without_force() {
     let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
     world.shift(switch("v1")).unwrap();
-    world.ask(&teardown("s", "v0", change())).unwrap();
-    world.ask(&start(&[("s", "v2")])).unwrap();
+    world.apply(&teardown("s", "v0", change())).unwrap();
+    world.apply(&start(&[("s", "v2")])).unwrap();
     let undo = || Undo::Group(Some(group("v1")));
-    let refusal = world.refused(&rollback("s", undo())).to_string();
-    assert!(refusal.contains("v2 is a newer release"), "{refusal}");
-    world.ask(&rollback_all(&["s"], undo(), forced())).unwrap();
-    assert_eq!(world.stage(), "taken over: v2=10000");
+    let rejection = world.rejected(&rollback("s", undo())).to_string();
+    assert!(rejection.contains("v2 is a newer release"), "{rejection}");
+    world
+        .apply(&rollback_all(&["s"], undo(), forced()))
+        .unwrap();
+    assert_eq!(world.summary(), "taken over: v2=10000");
 }
 
 #[test]
 fn rollback_of_one_service_after_the_end_names_the_others() {
     let mut world = two_services();
-    world.ask(&steer(Action::PromoteAll)).unwrap();
+    world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     let warnings = describe_notices(&world.rollback().unwrap().warnings);
     assert!(warnings.contains("Rollback t v2"), "{warnings}");
-    world.ask(&abort_v2()).unwrap();
+    world.apply(&abort_v2()).unwrap();
     assert_eq!(world.weights("t"), "v1=10000");
     assert_eq!(world.rollout().share(), 10_000, "the share that it reached");
 }
@@ -308,15 +310,17 @@ fn rollback_of_one_service_after_the_end_names_the_others() {
 #[test]
 fn replace_starts_the_same_group_again_only_with_another_plan() {
     let mut world = World::rolling_out();
-    world.moved(Move::Advance);
-    let mut asked = StartRollout {
+    world.apply_move(Move::Advance);
+    let mut request = StartRollout {
         replace: true,
-        ..asked(&[("s", "v2")])
+        ..start_request(&[("s", "v2")])
     };
-    world.ask(&Command::StartRollout(asked.clone())).unwrap();
-    assert_eq!(world.stage(), "progressing: v1=9500 v2=500");
-    asked.plan.bake_seconds *= 2;
-    world.ask(&Command::StartRollout(asked)).unwrap();
-    world.moved(Move::Advance);
-    assert_eq!(world.stage(), "progressing: v1=9900 v2=100");
+    world
+        .apply(&Command::StartRollout(request.clone()))
+        .unwrap();
+    assert_eq!(world.summary(), "progressing: v1=9500 v2=500");
+    request.plan.bake_seconds *= 2;
+    world.apply(&Command::StartRollout(request)).unwrap();
+    world.apply_move(Move::Advance);
+    assert_eq!(world.summary(), "progressing: v1=9900 v2=100");
 }

@@ -5,10 +5,10 @@ use trimtab_registry::command::{
     Undo,
 };
 use trimtab_registry::instance::DeclaredStatus;
-use trimtab_registry::rollout::NotificationKind::{Shipped, Started, SteppedBack};
+use trimtab_registry::rollout::NotificationKind::{Completed, Started, SteppedBack};
 use trimtab_registry::rollout::{Action, Exit, Move};
 
-use crate::rollout::{start, steer};
+use crate::rollout::{start, update_rollout};
 use crate::sources::{ready, set};
 use crate::world::*;
 
@@ -20,8 +20,8 @@ impl World {
             .collect()
     }
 
-    fn ship(&mut self) {
-        (0..5).for_each(|_| self.moved(Move::Advance));
+    fn complete_rollout(&mut self) {
+        (0..5).for_each(|_| self.apply_move(Move::Advance));
     }
 }
 
@@ -31,19 +31,19 @@ fn suspect_instance_has_ended_unless_it_drained_or_returns() {
     let (at_ms, revision) = (world.rollout().started_at_ms, world.rollout().revision);
     let leases = ["v2-0", "v2-1", "v2-2", "v3-0"].map(|id| world.lease("s", id));
     world
-        .ask(&set_status(leases[2].clone(), DeclaredStatus::Draining))
+        .apply(&set_status(leases[2].clone(), DeclaredStatus::Draining))
         .unwrap();
     for (suspect, revive) in [
         (leases.to_vec(), Vec::new()),
         (Vec::new(), vec![leases[1].clone()]),
     ] {
-        let asked = ExpireLeases {
+        let request = ExpireLeases {
             suspect,
             revive,
             at_ms,
             ..ExpireLeases::default()
         };
-        world.ask(&expire_leases(asked)).unwrap();
+        world.apply(&expire_leases(request)).unwrap();
     }
     assert_eq!(world.restarts(), [("v2-0".to_owned(), None)]);
     assert_eq!(world.rollout().revision, revision);
@@ -66,13 +66,13 @@ fn each_exit_of_a_pod_during_the_rollout_counts_once() {
         )
     };
     world.send(pods(None));
-    world.ask(&start(&[("s", "v2")])).unwrap();
-    let began = world.rollout().started_at_ms;
+    world.apply(&start(&[("s", "v2")])).unwrap();
+    let started = world.rollout().started_at_ms;
     for (at_ms, code, is_new) in [
-        (began - 1, 1, false),
-        (began + 1, 2, true),
-        (began + 1, 2, false),
-        (began + 2, 3, true),
+        (started - 1, 1, false),
+        (started + 1, 2, true),
+        (started + 1, 2, false),
+        (started + 2, 3, true),
     ] {
         assert_eq!(
             world
@@ -96,21 +96,21 @@ fn step_back_after_shipping_restores_the_proportions_of_the_controls() {
     world
         .shift(weights(&[("v0", 2_000), ("v1", 8_000)]))
         .unwrap();
-    world.ask(&start(&[("s", "v2")])).unwrap();
-    world.ship();
-    world.moved(Move::StepBack);
-    assert_eq!(world.stage(), "progressing: v0=200 v1=800 v2=9000");
-    world.moved(Move::RollBack);
-    assert_eq!(world.stage(), "rolled back: v0=2000 v1=8000");
+    world.apply(&start(&[("s", "v2")])).unwrap();
+    world.complete_rollout();
+    world.apply_move(Move::StepBack);
+    assert_eq!(world.summary(), "progressing: v0=200 v1=800 v2=9000");
+    world.apply_move(Move::RollBack);
+    assert_eq!(world.summary(), "rolled back: v0=2000 v1=8000");
 }
 
 #[test]
 fn rollback_without_a_group_changes_nothing_after_the_rollout_has_rolled_back() {
     let mut world = World::with(&[("v1", 4), ("v2", 4), ("v3", 4)]);
-    world.ask(&start(&[("s", "v2")])).unwrap();
-    world.ship();
-    world.moved(Move::StepBack);
-    world.moved(Move::RollBack);
+    world.apply(&start(&[("s", "v2")])).unwrap();
+    world.complete_rollout();
+    world.apply_move(Move::StepBack);
+    world.apply_move(Move::RollBack);
     let targets = vec![RollbackTarget {
         service: "s".parse().unwrap(),
         undo: Undo::Group(None),
@@ -118,26 +118,26 @@ fn rollback_without_a_group_changes_nothing_after_the_rollout_has_rolled_back() 
     }];
     let change = Change::default();
     world
-        .ask(&Command::Rollback(Rollback { targets, change }))
+        .apply(&Command::Rollback(Rollback { targets, change }))
         .unwrap();
-    assert_eq!(world.stage(), "rolled back: v1=10000");
+    assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 #[test]
 fn step_back_leads_to_the_first_step_and_is_undone_in_one_move() {
     let mut world = World::rolling_out();
-    (0..3).for_each(|_| world.moved(Move::Advance));
-    let bake = world.stage();
-    world.refused(&world.move_to(Move::Return));
-    world.moved(Move::StepBack);
+    (0..3).for_each(|_| world.apply_move(Move::Advance));
+    let bake = world.summary();
+    world.rejected(&world.move_to(Move::Return));
+    world.apply_move(Move::StepBack);
     assert_eq!(
         (world.rollout().step, world.rollout().stepped_back_from),
         (Some(0), Some(3))
     );
-    world.refused(&world.move_to(Move::StepBack));
-    world.moved(Move::Return);
+    world.rejected(&world.move_to(Move::StepBack));
+    world.apply_move(Move::Return);
     assert_eq!(
-        (world.stage(), world.rollout().stepped_back_from),
+        (world.summary(), world.rollout().stepped_back_from),
         (bake, None)
     );
 }
@@ -145,22 +145,22 @@ fn step_back_leads_to_the_first_step_and_is_undone_in_one_move() {
 #[test]
 fn no_step_back_follows_a_decision_of_an_operator() {
     let mut world = World::rolling_out();
-    world.ask(&steer(Action::PromoteAll)).unwrap();
-    world.refused(&world.move_to(Move::StepBack));
+    world.apply(&update_rollout(Action::PromoteAll)).unwrap();
+    world.rejected(&world.move_to(Move::StepBack));
 
     let mut world = World::rolling_out();
-    world.ship();
+    world.complete_rollout();
     let late = world.move_to(Move::StepBack);
     world.shift(canary("v3", 100)).unwrap();
-    world.refused(&late);
+    world.rejected(&late);
     assert!(!world.rollout().is_open());
 }
 
 #[test]
 fn notifications_stay_until_they_are_confirmed() {
     let mut world = World::rolling_out();
-    world.ship();
-    world.moved(Move::StepBack);
+    world.complete_rollout();
+    world.apply_move(Move::StepBack);
     let kinds = |world: &World| {
         Vec::from_iter(
             world
@@ -170,13 +170,13 @@ fn notifications_stay_until_they_are_confirmed() {
                 .map(|change| change.kind),
         )
     };
-    assert_eq!(kinds(&world), [Started, Shipped, SteppedBack]);
+    assert_eq!(kinds(&world), [Started, Completed, SteppedBack]);
     let (id, revision) = (
         world.rollout().id,
         world.rollout().notifications[1].revision,
     );
     world
-        .ask(&Command::ConfirmNotification(ConfirmNotification {
+        .apply(&Command::ConfirmNotification(ConfirmNotification {
             id,
             revision,
         }))

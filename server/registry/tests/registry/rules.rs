@@ -3,13 +3,13 @@
 use trimtab_registry::command::{Change, Command, KnownRoute, ServiceShift, Target};
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::outcome::Effect;
-use trimtab_registry::rejection::{RefusalKind, Rejection};
+use trimtab_registry::rejection::{Rejection, RejectionKind};
 use trimtab_registry::rollout::{Action, Move};
 use trimtab_registry::rule::{Condition, Rule, Rules, ValueMatch};
 
-use crate::properties::reborn;
-use crate::registration::{known, register_knowing};
-use crate::rollout::steer;
+use crate::properties::round_trip;
+use crate::registration::{known, register_with_route};
+use crate::rollout::update_rollout;
 use crate::world::*;
 
 /// One rule for each group: the header `x-GROUP` selects it.
@@ -23,7 +23,7 @@ pub(crate) fn rules_to(groups: &[&str]) -> Rules {
 }
 
 /// Rules with each kind of condition.
-pub(crate) fn every_rule() -> Rules {
+pub(crate) fn all_rule_kinds() -> Rules {
     let conditions = [
         Condition::Header("x-tester".into(), ValueMatch::Exact("alice".into())),
         Condition::Header("x-tester".into(), ValueMatch::Present),
@@ -41,15 +41,15 @@ fn with_fallback(condition: Condition) -> Rule {
     }
 }
 
-pub(crate) fn set_rules(of: &str, groups: &[&str], change: Change) -> Command {
-    let asked = ServiceShift {
+pub(crate) fn set_rules(service_name: &str, groups: &[&str], change: Change) -> Command {
+    let request = ServiceShift {
         rules: Some(rules_to(groups)),
-        ..to(of, Target::Keep)
+        ..to(service_name, Target::Keep)
     };
-    shift(vec![asked], change)
+    shift(vec![request], change)
 }
 
-fn take_back(name: &str) -> Command {
+fn roll_back(name: &str) -> Command {
     rollback("s", Undo::Group(Some(group(name))))
 }
 
@@ -57,7 +57,7 @@ impl World {
     /// Service "s" with the groups v1, v2 and v3, and a rule to each of `groups`.
     fn with_rules(groups: &[&str]) -> Self {
         let mut world = Self::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
-        world.ask(&set_rules("s", groups, change())).unwrap();
+        world.apply(&set_rules("s", groups, change())).unwrap();
         world
     }
 
@@ -72,8 +72,8 @@ impl World {
     fn buckets(&self) -> String {
         let view = self.registry.view(&service("s")).unwrap();
         let buckets = view.route.buckets();
-        let shown = buckets.map(|(name, range)| format!("{name}={range:?}"));
-        shown.collect::<Vec<_>>().join(" ")
+        let entries = buckets.map(|(name, range)| format!("{name}={range:?}"));
+        entries.collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -82,7 +82,7 @@ fn condition_that_clients_would_not_match_alike_is_refused() {
     let header = |name: &str| Condition::Header(name.into(), ValueMatch::Present);
     let value = |text: &str| Condition::Header("x".into(), ValueMatch::Exact(text.into()));
     let cookie = |text: &str| Condition::Cookie("c".into(), ValueMatch::Prefix(text.into()));
-    for (condition, said) in [
+    for (condition, message) in [
         (header(""), "a name of 1 to 64"),
         (header(":path"), "a name of 1 to 64"),
         (header("X-Tester"), "lower case"),
@@ -99,8 +99,8 @@ fn condition_that_clients_would_not_match_alike_is_refused() {
         (Condition::PathPrefix("beta".into()), "must start with /"),
         (Condition::PathPrefix("/a?b".into()), "without '?'"),
     ] {
-        let refused = Rules::new(vec![with_fallback(condition)]).unwrap_err();
-        assert!(refused.to_string().contains(said), "{refused}");
+        let rejected = Rules::new(vec![with_fallback(condition)]).unwrap_err();
+        assert!(rejected.to_string().contains(message), "{rejected}");
     }
     let many = |count| (0..count).map(|number| with_fallback(header(&format!("x{number}"))));
     assert!(Rules::new(many(16).collect()).is_ok());
@@ -122,23 +122,27 @@ fn rules_are_a_change_of_the_route_and_stay_while_the_weights_change() {
     world.step_back().unwrap();
     assert_eq!(world.rules(), "v3");
     let view = world.registry.view(&service("s")).unwrap();
-    assert!(view.of_group(&group("v1")).unwrap().route.rules.is_empty());
+    assert!(view.for_group(&group("v1")).unwrap().route.rules.is_empty());
 }
 
 #[test]
 fn new_rule_needs_a_ready_instance_and_an_old_one_keeps_its_group() {
     let mut world = World::with_rules(&["v2"]);
-    let unknown = world.refused(&set_rules("s", &["v9"], forced()));
-    assert_eq!(unknown.kind(), RefusalKind::NotFound);
-    world.ask(&deregister(world.lease("s", "v2-0"))).unwrap();
-    world.ask(&set_rules("s", &["v3", "v2"], change())).unwrap();
-    assert_eq!(reborn(&world.registry), world.registry);
-    world.ask(&set_rules("s", &[], change())).unwrap();
+    let unknown = world.rejected(&set_rules("s", &["v9"], forced()));
+    assert_eq!(unknown.kind(), RejectionKind::NotFound);
+    world.apply(&deregister(world.lease("s", "v2-0"))).unwrap();
+    world
+        .apply(&set_rules("s", &["v3", "v2"], change()))
+        .unwrap();
+    assert_eq!(round_trip(&world.registry), world.registry);
+    world.apply(&set_rules("s", &[], change())).unwrap();
     assert_eq!(world.groups("s"), "v1:ACTIVE v3:DARK");
 
-    world.ask(&suspect(vec![world.lease("s", "v3-0")])).unwrap();
-    let refused = world.refused(&set_rules("s", &["v3"], change()));
-    assert_eq!(refused.kind(), RefusalKind::NotReady);
+    world
+        .apply(&suspect(vec![world.lease("s", "v3-0")]))
+        .unwrap();
+    let rejected = world.rejected(&set_rules("s", &["v3"], change()));
+    assert_eq!(rejected.kind(), RejectionKind::NotReady);
     let routed = world.routed(&set_rules("s", &["v3"], forced())).unwrap();
     assert!(routed.warnings[0].text.contains("no ready instance"));
 }
@@ -146,19 +150,19 @@ fn new_rule_needs_a_ready_instance_and_an_old_one_keeps_its_group() {
 #[test]
 fn rollback_removes_the_rules_of_a_group_with_or_without_weight() {
     let mut world = World::with_rules(&["v1", "v2", "v3"]);
-    world.ask(&take_back("v3")).unwrap();
+    world.apply(&roll_back("v3")).unwrap();
     assert_eq!(world.rules(), "v1 v2");
     world.shift(canary("v2", 1_000)).unwrap();
     world.rollback().unwrap();
     assert_eq!(world.rules(), "v1");
 
-    let refused = world.refused(&set_rules("s", &["v1", "v2"], forced()));
-    assert!(matches!(refused, Rejection::RolledBack { .. }));
+    let rejected = world.rejected(&set_rules("s", &["v1", "v2"], forced()));
+    assert!(matches!(rejected, Rejection::RolledBack { .. }));
     world
-        .ask(&set_rules("s", &["v1", "v2"], retried()))
+        .apply(&set_rules("s", &["v1", "v2"], retried()))
         .unwrap();
     world.retry(switch("v2")).unwrap();
-    world.ask(&take_back("v1")).unwrap();
+    world.apply(&roll_back("v1")).unwrap();
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE v3:ROLLED_BACK");
     assert_eq!(world.rules(), "v2");
 }
@@ -167,21 +171,23 @@ fn rollback_removes_the_rules_of_a_group_with_or_without_weight() {
 fn rollback_without_a_group_does_not_take_back_the_release_before_a_tested_one() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     world.shift(switch("v2")).unwrap();
-    world.ask(&set_rules("s", &["v3"], change())).unwrap();
-    let refused = world.refused(&rollback("s", Undo::Group(None)));
-    let refused = describe_notices(&[(&refused).into()]);
+    world.apply(&set_rules("s", &["v3"], change())).unwrap();
+    let rejected = world.rejected(&rollback("s", Undo::Group(None)));
+    let rejected = describe_notices(&[(&rejected).into()]);
     for command in ["Rollback s v3", "Rollback s v2"] {
-        assert!(refused.contains(command), "{refused}");
+        assert!(rejected.contains(command), "{rejected}");
     }
 }
 
 #[test]
 fn restored_route_has_no_rule_to_a_group_that_was_rolled_back_or_torn_down() {
-    for end in [take_back("v2"), teardown("s", "v2", change())] {
+    for end in [roll_back("v2"), teardown("s", "v2", change())] {
         let mut world = World::with_rules(&["v3"]);
-        world.ask(&set_rules("s", &["v2", "v3"], change())).unwrap();
+        world
+            .apply(&set_rules("s", &["v2", "v3"], change()))
+            .unwrap();
         let with_both = world.route_revision("s");
-        world.ask(&end).unwrap();
+        world.apply(&end).unwrap();
         assert_eq!(world.rules(), "v3");
         assert!(world.route_revision("s") > with_both);
         let routed = world.routed(&rollback("s", Undo::Since(with_both)));
@@ -198,16 +204,18 @@ fn rules_change_during_a_rollout_and_end_with_its_canary() {
     for is_aborted in [true, false] {
         let mut world = World::rolling_out();
         let rollout = world.rollout();
-        world.ask(&set_rules("s", &["v2", "v3"], change())).unwrap();
+        world
+            .apply(&set_rules("s", &["v2", "v3"], change()))
+            .unwrap();
         assert_eq!(world.rollout(), rollout);
-        world.ask(&world.move_to(Move::Advance)).unwrap();
+        world.apply(&world.move_to(Move::Advance)).unwrap();
         assert_eq!(world.rules(), "v2 v3");
         let end = if is_aborted {
-            steer(Action::Abort)
+            update_rollout(Action::Abort)
         } else {
             world.move_to(Move::RollBack)
         };
-        world.ask(&end).unwrap();
+        world.apply(&end).unwrap();
         assert_eq!(world.rules(), "v3");
     }
 }
@@ -220,10 +228,12 @@ fn reported_route_brings_its_rules_and_its_order_of_buckets() {
         ..known(7, 900, &[("v1", 2_000), ("v2", 8_000)])
     };
     let mut world = World::default();
-    world.ask(&register_knowing("v1", "a", reported)).unwrap();
+    world
+        .apply(&register_with_route("v1", "a", reported))
+        .unwrap();
     assert_eq!(world.rules(), "v3");
     assert_eq!(world.buckets(), "v2=0..8000 v1=8000..10000");
-    assert_eq!(reborn(&world.registry), world.registry);
+    assert_eq!(round_trip(&world.registry), world.registry);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use trimtab_registry::history::ChangeKind;
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
-use trimtab_registry::rejection::{Missing, Needed, Rejection, TooFewReady};
+use trimtab_registry::rejection::{Missing, Rejection, Requirement, TooFewReady};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{BasisPoints, Weights};
 
@@ -33,10 +33,10 @@ fn an_even_canary_counts_ready_capacity() {
     let mut world = World::with(&[("v1", 57)]);
     let mut large = spec("v2", "large");
     large.capacity = capacity(300);
-    world.ask(&register_spec("s", large)).unwrap();
+    world.apply(&register_spec("s", large)).unwrap();
     let mut starting = spec("v2", "starting");
     starting.status = DeclaredStatus::Starting;
-    world.ask(&register_spec("s", starting)).unwrap();
+    world.apply(&register_spec("s", starting)).unwrap();
     world.shift(even("v2")).unwrap();
     assert_eq!(world.weights("s"), "v1=9500 v2=500");
 }
@@ -77,7 +77,7 @@ fn rounding_gives_the_rest_to_the_largest_remainder() {
         let pairs = [(group("a"), a), (group("b"), 10_000 - a)];
         let share = BasisPoints::new(share).unwrap();
         let weights = Weights::new(pairs).unwrap();
-        show(&weights.with_share(&group("c"), share).unwrap())
+        format_weights(&weights.with_share(&group("c"), share).unwrap())
     };
     // The exact values are 1999.4 and 7997.6, then 999.5 and 8995.5.
     assert_eq!(rest(2_000, 3), "a=1999 b=7998 c=3");
@@ -90,12 +90,12 @@ fn a_canary_needs_others() {
     for target in [even("v1"), canary("v1", 500)] {
         assert!(world.shift(target).unwrap().changes.is_empty());
     }
-    world.grow("s", "v2", 1);
+    world.add_instances("s", "v2", 1);
     for id in ["v1-0", "v1-1"] {
         let lease = world.lease("s", id);
-        world.ask(&suspect(vec![lease])).unwrap();
+        world.apply(&suspect(vec![lease])).unwrap();
     }
-    let rejection = world.refused(&shift(vec![to("s", even("v2"))], change()));
+    let rejection = world.rejected(&shift(vec![to("s", even("v2"))], change()));
     assert!(
         rejection.to_string().contains("has a ready instance"),
         "{rejection}"
@@ -118,7 +118,10 @@ fn a_switch_moves_everything_at_one_revision() {
     );
     let recorded = &routed.changes[0];
     assert_eq!(recorded.kind, ChangeKind::Switch);
-    assert_eq!(show(&recorded.before.as_ref().unwrap().weights), "v1=10000");
+    assert_eq!(
+        format_weights(&recorded.before.as_ref().unwrap().weights),
+        "v1=10000"
+    );
     assert_eq!(
         (recorded.author.actor.as_str(), recorded.reason.as_str()),
         ("ops", "release")
@@ -141,7 +144,7 @@ fn shift_to_the_present_route_changes_nothing() {
     let routed = world.routed(&shift(vec![policy], change())).unwrap();
     assert_eq!(routed.effect, Effect::Changed);
     // Another shift keeps the policy.
-    world.grow("s", "v2", 1);
+    world.add_instances("s", "v2", 1);
     world.shift(switch("v2")).unwrap();
     let view = world.registry.view(&service("s")).unwrap();
     assert_eq!(view.route.policy.fallback, FallbackPolicy::None);
@@ -151,18 +154,24 @@ fn shift_to_the_present_route_changes_nothing() {
 fn a_switch_needs_as_much_ready_capacity_as_carries_the_traffic() {
     let mut world = World::with(&[("v1", 5), ("v2", 4)]);
     let command = shift(vec![to("s", switch("v2"))], change());
-    let rejection = world.refused(&command);
+    let rejection = world.rejected(&command);
     assert_eq!(
         rejection.to_string(),
         "group v2 of service s is not ready for 100% of the calls: 4 of its 4 instances are ready, with capacity 400, and it needs capacity 500 (capacity 500 gets the calls now). Start more instances"
     );
     let numbers = too_few(rejection);
     assert_eq!((numbers.ready, numbers.ready_capacity), (4, 400));
-    let (needed, carrying) = (500, 500);
-    assert_eq!(numbers.needed, Needed::Capacity { needed, carrying });
+    let (needed, serving_capacity) = (500, 500);
+    assert_eq!(
+        numbers.needed,
+        Requirement::Capacity {
+            needed,
+            serving_capacity
+        }
+    );
 
     world.register("s", "v2", "v2-4");
-    world.ask(&command).unwrap();
+    world.apply(&command).unwrap();
 }
 
 #[test]
@@ -175,7 +184,7 @@ fn a_shift_needs_capacity_in_proportion_to_the_new_weight() {
         vec![to("s", weights(&[("v1", 7_999), ("v2", 2_001)]))],
         change(),
     );
-    assert_eq!(too_few(world.refused(&more)).ready_capacity, 200);
+    assert_eq!(too_few(world.rejected(&more)).ready_capacity, 200);
     // A group that loses weight needs no more capacity.
     world
         .shift(weights(&[("v1", 9_000), ("v2", 1_000)]))
@@ -196,32 +205,38 @@ fn two_full_groups_do_not_double_what_is_needed() {
 fn nothing_ready_is_refused_even_when_nothing_carries() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let leases = vec![world.lease("s", "v1-0"), world.lease("s", "v2-0")];
-    world.ask(&suspect(leases)).unwrap();
-    let numbers = too_few(world.refused(&shift(vec![to("s", switch("v2"))], change())));
-    assert_eq!((numbers.ready, numbers.needed), (0, Needed::Instances(1)));
+    world.apply(&suspect(leases)).unwrap();
+    let numbers = too_few(world.rejected(&shift(vec![to("s", switch("v2"))], change())));
+    assert_eq!(
+        (numbers.ready, numbers.needed),
+        (0, Requirement::Instances(1))
+    );
 }
 
 #[test]
 fn min_ready_counts_instances_instead() {
     let mut world = World::with(&[("v1", 9), ("v2", 2)]);
     let with = |min_ready| {
-        let mut asked = to("s", switch("v2"));
-        asked.min_ready = Some(min_ready);
-        shift(vec![asked], change())
+        let mut request = to("s", switch("v2"));
+        request.min_ready = Some(min_ready);
+        shift(vec![request], change())
     };
-    let numbers = too_few(world.refused(&with(3)));
-    assert_eq!((numbers.ready, numbers.needed), (2, Needed::Instances(3)));
-    world.ask(&with(2)).unwrap();
+    let numbers = too_few(world.rejected(&with(3)));
+    assert_eq!(
+        (numbers.ready, numbers.needed),
+        (2, Requirement::Instances(3))
+    );
+    world.apply(&with(2)).unwrap();
 
     // 0 counts as 1: a group without ready instances cannot serve.
     let lease = world.lease("s", "v1-0");
-    world.grow("s", "v3", 1);
+    world.add_instances("s", "v3", 1);
     let v3 = world.lease("s", "v3-0");
-    world.ask(&suspect(vec![lease, v3])).unwrap();
-    let mut asked = to("s", switch("v3"));
-    asked.min_ready = Some(0);
-    let numbers = too_few(world.refused(&shift(vec![asked], change())));
-    assert_eq!(numbers.needed, Needed::Instances(1));
+    world.apply(&suspect(vec![lease, v3])).unwrap();
+    let mut request = to("s", switch("v3"));
+    request.min_ready = Some(0);
+    let numbers = too_few(world.rejected(&shift(vec![request], change())));
+    assert_eq!(numbers.needed, Requirement::Instances(1));
 }
 
 #[test]
@@ -246,7 +261,7 @@ fn a_share_that_stays_on_nothing_ready_is_a_warning() {
     let dead = (0..4)
         .map(|i| world.lease("s", &format!("v1-{i}")))
         .collect();
-    world.ask(&suspect(dead)).unwrap();
+    world.apply(&suspect(dead)).unwrap();
     let routed = world
         .shift(weights(&[("v1", 5_000), ("v2", 4_000), ("v3", 1_000)]))
         .unwrap();
@@ -261,14 +276,14 @@ fn a_share_that_stays_on_nothing_ready_is_a_warning() {
 #[test]
 fn unknown_services_and_groups_are_named() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    let rejection = world.refused(&shift(vec![to("other", switch("v1"))], change()));
+    let rejection = world.rejected(&shift(vec![to("other", switch("v1"))], change()));
     assert_eq!(rejection.to_string(), "service other is not registered");
     for target in [
         switch("v9"),
         canary("v9", 1),
         weights(&[("v1", 1), ("v9", 9_999)]),
     ] {
-        let rejection = world.refused(&shift(vec![to("s", target)], forced()));
+        let rejection = world.rejected(&shift(vec![to("s", target)], forced()));
         assert_eq!(
             rejection.to_string(),
             "service s has no group v9; it has v1, v2"
@@ -283,8 +298,8 @@ fn unknown_services_and_groups_are_named() {
 #[test]
 fn a_group_being_torn_down_gets_no_weight() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
-    world.ask(&teardown("s", "v2", change())).unwrap();
-    let rejection = world.refused(&shift(vec![to("s", switch("v2"))], forced()));
+    world.apply(&teardown("s", "v2", change())).unwrap();
+    let rejection = world.rejected(&shift(vec![to("s", switch("v2"))], forced()));
     assert!(matches!(rejection, Rejection::GroupRetiring { .. }));
 }
 
@@ -292,11 +307,11 @@ fn a_group_being_torn_down_gets_no_weight() {
 fn compare_and_set_is_against_the_route() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let expecting = |revision| {
-        let mut asked = to("s", switch("v2"));
-        asked.expected = Some(Revision(revision));
-        shift(vec![asked], change())
+        let mut request = to("s", switch("v2"));
+        request.expected = Some(Revision(revision));
+        shift(vec![request], change())
     };
-    let rejection = world.refused(&expecting(2));
+    let rejection = world.rejected(&expecting(2));
     let (expected, current) = (Revision(2), Revision(1));
     let service = service("s");
     let mismatch = Rejection::RevisionMismatch {
@@ -306,21 +321,21 @@ fn compare_and_set_is_against_the_route() {
         last: "the first registration at revision 1".to_owned(),
     };
     assert_eq!(rejection, mismatch);
-    world.ask(&expecting(1)).unwrap();
+    world.apply(&expecting(1)).unwrap();
 }
 
 #[test]
 fn several_services_shift_at_one_revision_or_not_at_all() {
     let mut world = World::default();
     for name in ["catalog", "cart"] {
-        world.grow(name, "v1", 2);
-        world.grow(name, "v2", 2);
+        world.add_instances(name, "v1", 2);
+        world.add_instances(name, "v2", 2);
     }
     let both = |cart: &str| {
         let shifts = vec![to("catalog", switch("v2")), to("cart", switch(cart))];
         shift(shifts, change())
     };
-    let rejection = world.refused(&both("v9"));
+    let rejection = world.rejected(&both("v9"));
     assert!(rejection.to_string().contains("cart"), "{rejection}");
     assert_eq!(world.weights("catalog"), "v1=10000");
 
@@ -334,14 +349,14 @@ fn several_services_shift_at_one_revision_or_not_at_all() {
 fn a_change_names_each_service_once() {
     let mut world = World::with(&[("v1", 1)]);
     let twice = vec![to("s", switch("v1")), to("s", switch("v1"))];
-    let rejection = world.refused(&shift(twice, change()));
+    let rejection = world.rejected(&shift(twice, change()));
     assert!(matches!(rejection, Rejection::Invalid(_)), "{rejection}");
-    let none = world.refused(&shift(vec![], change()));
+    let none = world.rejected(&shift(vec![], change()));
     assert!(none.to_string().contains("1 to 64 services"), "{none}");
     let many = (0..65)
         .map(|i| to(&format!("s{i}"), switch("v1")))
         .collect();
-    world.refused(&shift(many, change()));
+    world.rejected(&shift(many, change()));
 }
 
 #[test]
@@ -364,7 +379,7 @@ fn a_repeated_request_answers_as_the_first_did() {
     assert!(world.events.is_empty());
 
     let other = rollback_all(&["s"], Undo::Group(None), named("deploy-1"));
-    let rejection = world.refused(&other);
+    let rejection = world.rejected(&other);
     assert!(
         matches!(rejection, Rejection::RequestIdReused { .. }),
         "{rejection}"
@@ -384,7 +399,10 @@ fn a_dry_run_changes_nothing_and_shows_everything() {
         "the revision of the current route"
     );
     assert_eq!(planned.changes[0].revision, Revision(0));
-    assert_eq!(show(&planned.changes[0].after.weights), "v2=10000");
+    assert_eq!(
+        format_weights(&planned.changes[0].after.weights),
+        "v2=10000"
+    );
     assert_eq!(planned.effect, Effect::Changed);
     assert_eq!(world.weights("s"), "v1=10000");
 }
@@ -399,7 +417,7 @@ fn history_is_bounded() {
             ..change()
         };
         world
-            .ask(&shift(vec![to("s", switch(name))], change))
+            .apply(&shift(vec![to("s", switch(name))], change))
             .unwrap();
     }
     let found = world.registry.service(&service("s")).unwrap();

@@ -19,20 +19,20 @@ pub(crate) fn full_world() -> World {
     world.shift(switch("v2")).unwrap();
     world.rollback().unwrap();
     let lease = world.lease("s", "v2-0");
-    world.ask(&suspect(vec![lease])).unwrap();
+    world.apply(&suspect(vec![lease])).unwrap();
     world
-        .ask(&adjust("s", "v1-0", Adjustment::Drain(None)))
+        .apply(&adjust("s", "v1-0", Adjustment::Drain(None)))
         .unwrap();
     let half = Adjustment::Capacity(Some(capacity(50)));
-    world.ask(&adjust("s", "v1-1", half)).unwrap();
-    world.grow("ending", "v1", 1);
-    world.ask(&teardown("ending", "v1", forced())).unwrap();
+    world.apply(&adjust("s", "v1-1", half)).unwrap();
+    world.add_instances("ending", "v1", 1);
+    world.apply(&teardown("ending", "v1", forced())).unwrap();
     let revoked = revoke("spiffe://trimtab/service/cart", false);
-    world.ask(&revoked).unwrap();
+    world.apply(&revoked).unwrap();
     world.register("rolling", "v1", "old");
     world.register("rolling", "v2", "new");
     world
-        .ask(&crate::rollout::start(&[("rolling", "v2")]))
+        .apply(&crate::rollout::start(&[("rolling", "v2")]))
         .unwrap();
     let pods = vec![crate::sources::ready("v1", "pod")];
     world.send(crate::sources::set("prod", "synced", pods));
@@ -68,13 +68,13 @@ fn instances_share_their_attributes() {
     let restored = decode(&encode(&world.registry)).unwrap();
     for registry in [&world.registry, &restored] {
         let service = registry.service(&service("s")).unwrap();
-        let mut said = BTreeMap::new();
+        let mut message = BTreeMap::new();
         for instance in service.instances() {
             let alike = (instance.group(), instance.zone(), instance.metadata());
             let kept = std::ptr::from_ref(instance.group());
-            assert_eq!(*said.entry(alike).or_insert(kept), kept);
+            assert_eq!(*message.entry(alike).or_insert(kept), kept);
         }
-        assert!(said.len() < service.instances().len());
+        assert!(message.len() < service.instances().len());
     }
 }
 
@@ -93,7 +93,7 @@ fn instances_with_a_value_of_their_own_share_the_other_attributes() {
         let pod = format!("pod-{number}");
         let pairs = [("image".into(), image.clone()), ("pod".into(), pod.clone())];
         let spec = with_metadata(&pod, pairs.into());
-        world.ask(&register_spec("s", spec)).unwrap();
+        world.apply(&register_spec("s", spec)).unwrap();
     }
     let bytes = encode(&world.registry);
     assert!(bytes.len() < 100 * image.len() / 4, "{}", bytes.len());
@@ -113,7 +113,7 @@ proptest! {
     ) {
         let mut world = World::with(&[]);
         for (id, pairs) in &registered {
-            world.ask(&register_spec("s", with_metadata(id, pairs.clone()))).unwrap();
+            world.apply(&register_spec("s", with_metadata(id, pairs.clone()))).unwrap();
         }
         let restored = decode(&encode(&world.registry)).unwrap();
         prop_assert_eq!(&restored, &world.registry);
@@ -146,16 +146,16 @@ fn snapshot_does_not_change_with_the_registry() {
 #[test]
 fn contradictions_are_refused() {
     let good = encode(&full_world().registry);
-    let mut refused = 0;
+    let mut rejected = 0;
     for at in 0..good.len() {
         let mut bad = good.clone();
         bad[at] ^= 1;
         match decode(&bad) {
-            None => refused += 1,
+            None => rejected += 1,
             Some(registry) => assert_eq!(decode(&encode(&registry)), Some(registry)),
         }
     }
-    assert!(refused > 100, "{refused} of {}", good.len());
+    assert!(rejected > 100, "{rejected} of {}", good.len());
     assert_eq!(decode(&good[..good.len() - 1]), None);
 }
 

@@ -12,12 +12,12 @@ use trimtab_registry::rejection::Rejection;
 use trimtab_registry::source::SourceNamespace;
 use trimtab_registry::text::Reason;
 
-use crate::properties::reborn;
-use crate::registration::{known, register_knowing};
+use crate::properties::round_trip;
+use crate::registration::{known, register_with_route};
 use crate::world::*;
 
-pub(crate) fn pod(in_group: &str, id: &str, status: Status) -> SyncedInstance {
-    let spec = spec(in_group, id);
+pub(crate) fn pod(group_name: &str, id: &str, status: Status) -> SyncedInstance {
+    let spec = spec(group_name, id);
     SyncedInstance {
         id: spec.id,
         group: spec.group,
@@ -28,28 +28,28 @@ pub(crate) fn pod(in_group: &str, id: &str, status: Status) -> SyncedInstance {
         status,
         tls_identity: None,
         namespace: "shop".parse().unwrap(),
-        workload: format!("deployment/{in_group}").parse().unwrap(),
+        workload: format!("deployment/{group_name}").parse().unwrap(),
         last_exit: None,
         reason: Reason::default(),
     }
 }
 
-pub(crate) fn ready(in_group: &str, id: &str) -> SyncedInstance {
-    pod(in_group, id, Status::Ready)
+pub(crate) fn ready(group_name: &str, id: &str) -> SyncedInstance {
+    pod(group_name, id, Status::Ready)
 }
 
-fn of_test(in_group: &str, id: &str) -> SyncedInstance {
+fn in_test_namespace(group_name: &str, id: &str) -> SyncedInstance {
     SyncedInstance {
         namespace: "test".parse().unwrap(),
-        ..ready(in_group, id)
+        ..ready(group_name, id)
     }
 }
 
-pub(crate) fn set(source: &str, of: &str, put: Vec<SyncedInstance>) -> SyncInstances {
+pub(crate) fn set(source: &str, service_name: &str, put: Vec<SyncedInstance>) -> SyncInstances {
     SyncInstances {
         term: TERM,
         source: source.parse().unwrap(),
-        service: service(of),
+        service: service(service_name),
         put,
         remove: Vec::new(),
         known: None,
@@ -58,10 +58,10 @@ pub(crate) fn set(source: &str, of: &str, put: Vec<SyncedInstance>) -> SyncInsta
     }
 }
 
-pub(crate) fn allow(of: &str, namespace: &str, deny: bool, change: Change) -> Command {
+pub(crate) fn allow(service_name: &str, namespace: &str, deny: bool, change: Change) -> Command {
     let (source, namespace) = namespace.split_once('/').unwrap();
     Command::AllowSource(AllowSource {
-        service: service(of),
+        service: service(service_name),
         from: SourceNamespace {
             source: source.parse().unwrap(),
             namespace: namespace.parse().unwrap(),
@@ -95,20 +95,20 @@ pub(crate) fn lost() -> KnownService {
 impl World {
     /// Sends a complete set. Returns whether it changed anything, and the ids that were refused.
     pub(crate) fn send(&mut self, complete: SyncInstances) -> (bool, Vec<String>) {
-        let (mut any_changed, mut all_refused) = (false, Vec::new());
+        let (mut any_changed, mut all_rejected) = (false, Vec::new());
         for part in self.registry.difference(complete) {
             let command = Command::SyncInstances(part);
             assert!(command.encode().len() < 512 << 10);
             let Ok(Outcome::Synced {
-                changed, refused, ..
-            }) = self.ask(&command)
+                changed, rejected, ..
+            }) = self.apply(&command)
             else {
                 panic!("another outcome");
             };
             any_changed |= changed;
-            all_refused.extend(refused.iter().map(|(id, _)| id.to_string()));
+            all_rejected.extend(rejected.iter().map(|(id, _)| id.to_string()));
         }
-        (any_changed, all_refused)
+        (any_changed, all_rejected)
     }
 
     /// Sends a complete set of source "a" for service "s". Returns the ids that were refused.
@@ -168,23 +168,23 @@ fn set_that_needs_several_commands_decides_as_one() {
 fn service_belongs_to_its_first_namespace_until_it_is_forgotten() {
     let mut world = World::default();
     assert_eq!(
-        world.sync(vec![ready("v1", "a"), of_test("v1", "t")]),
+        world.sync(vec![ready("v1", "a"), in_test_namespace("v1", "t")]),
         ["t"]
     );
     assert_eq!(world.send(set("b", "s", vec![ready("v1", "b")])).1, ["b"]);
-    assert_eq!(world.sync(vec![of_test("v1", "t")]), ["t"]);
+    assert_eq!(world.sync(vec![in_test_namespace("v1", "t")]), ["t"]);
     assert!(world.ids().is_empty());
-    world.ask(&forget(&["s"])).unwrap();
-    assert!(world.sync(vec![of_test("v1", "t")]).is_empty());
+    world.apply(&forget(&["s"])).unwrap();
+    assert!(world.sync(vec![in_test_namespace("v1", "t")]).is_empty());
 }
 
 #[test]
 fn existing_service_takes_instances_of_a_namespace_only_while_it_is_allowed() {
     let mut world = World::with(&[("v1", 1)]);
     assert_eq!(world.sync(vec![ready("v1", "a")]), ["a"]);
-    world.ask(&allow("s", "a/shop", false, change())).unwrap();
+    world.apply(&allow("s", "a/shop", false, change())).unwrap();
     assert!(world.sync(vec![ready("v1", "a")]).is_empty());
-    world.ask(&allow("s", "a/shop", true, change())).unwrap();
+    world.apply(&allow("s", "a/shop", true, change())).unwrap();
     assert_eq!(world.ids(), ["v1-0"]);
     assert_eq!(world.sync(vec![ready("v1", "a")]), ["a"]);
 }
@@ -193,21 +193,23 @@ fn existing_service_takes_instances_of_a_namespace_only_while_it_is_allowed() {
 fn sources_and_leases_cannot_change_the_instances_of_each_other() {
     let mut world = World::with(&[("v1", 1)]);
     for namespace in ["a/shop", "b/shop"] {
-        world.ask(&allow("s", namespace, false, change())).unwrap();
+        world
+            .apply(&allow("s", namespace, false, change()))
+            .unwrap();
     }
     world.send(set("b", "s", vec![ready("v1", "b")]));
     let stolen = ["b", "v1-0"].map(|id| pod("v1", id, Status::Draining));
     assert_eq!(world.sync(stolen.into()), ["b", "v1-0"]);
     let mut removal = set("a", "s", Vec::new());
     removal.remove = vec![instance("b"), instance("v1-0")];
-    world.ask(&Command::SyncInstances(removal)).unwrap();
+    world.apply(&Command::SyncInstances(removal)).unwrap();
 
     let lease = world.lease("s", "b");
-    let taken = world.refused(&register("s", "v1", "b"));
+    let taken = world.rejected(&register("s", "v1", "b"));
     assert!(matches!(taken, Rejection::IdTaken { .. }));
-    world.refused(&set_status(lease.clone(), DeclaredStatus::Draining));
-    world.ask(&suspect(vec![lease.clone()])).unwrap();
-    world.ask(&deregister(lease)).unwrap();
+    world.rejected(&set_status(lease.clone(), DeclaredStatus::Draining));
+    world.apply(&suspect(vec![lease.clone()])).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     for id in ["b", "v1-0"] {
         assert_eq!(world.status("s", id), Some(Status::Ready));
     }
@@ -217,15 +219,15 @@ fn sources_and_leases_cannot_change_the_instances_of_each_other() {
 fn set_of_an_earlier_leader_is_refused() {
     let mut late = set("a", "s", vec![ready("v1", "a")]);
     late.term -= 1;
-    let refused = World::default().refused(&Command::SyncInstances(late));
-    assert_eq!(refused, Rejection::OtherLeader);
+    let rejected = World::default().rejected(&Command::SyncInstances(late));
+    assert_eq!(rejected, Rejection::LeaderChanged);
 }
 
 #[test]
 fn torn_down_group_drains_until_its_last_instance_is_gone() {
     let mut world = World::default();
     world.sync(vec![ready("v2", "new"), ready("v1", "old")]);
-    let outcome = world.ask(&teardown("s", "v1", change())).unwrap();
+    let outcome = world.apply(&teardown("s", "v1", change())).unwrap();
     let Outcome::TornDown {
         instances: 0,
         warnings,
@@ -249,7 +251,7 @@ fn drain_by_an_operator_stays_when_the_source_changes_the_status() {
     let mut world = World::default();
     world.sync(vec![ready("v1", "a"), pod("v1", "b", Status::Starting)]);
     let drain = adjust("s", "b", Adjustment::Drain(None));
-    world.ask(&drain).unwrap();
+    world.apply(&drain).unwrap();
     world.sync(vec![ready("v1", "a"), ready("v1", "b")]);
     assert_eq!(world.status("s", "b"), Some(Status::Draining));
 }
@@ -272,7 +274,7 @@ fn route_for_several_groups_is_a_guess_until_an_operator_confirms_it() {
 #[test]
 fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source() {
     let pods = vec![
-        of_test("v0", "t"),
+        in_test_namespace("v0", "t"),
         ready("v1", "a"),
         ready("v2", "b"),
         ready("v3", "c"),
@@ -283,8 +285,8 @@ fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source(
     };
     // An instance with a lease may register before the source is there.
     let mut second = World::default();
-    let first = register_knowing("v2", "machine", lost().route);
-    second.ask(&first).unwrap();
+    let first = register_with_route("v2", "machine", lost().route);
+    second.apply(&first).unwrap();
     for mut world in [World::default(), second] {
         let mut report = report.clone();
         let found = world.registry.service(&service("s"));
@@ -293,7 +295,7 @@ fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source(
         assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE v3:ROLLED_BACK");
         assert_eq!(world.status("s", "a"), Some(Status::Draining));
         assert!(!world.is_guessed());
-        assert_eq!(reborn(&world.registry), world.registry);
+        assert_eq!(round_trip(&world.registry), world.registry);
     }
 }
 
@@ -316,7 +318,7 @@ fn late_report_does_not_undo_a_denial() {
     };
     let mut world = World::default();
     world.send(report.clone());
-    world.ask(&allow("s", "a/shop", true, forced())).unwrap();
+    world.apply(&allow("s", "a/shop", true, forced())).unwrap();
     assert_eq!(world.send(report), (false, vec!["b".to_owned()]));
 }
 
@@ -324,11 +326,11 @@ fn late_report_does_not_undo_a_denial() {
 fn removal_of_a_source_needs_force_if_a_service_has_no_other_instance() {
     let mut world = World::default();
     world.sync(vec![ready("v1", "a")]);
-    let refused = world.refused(&remove_source("a", change()));
-    assert!(matches!(refused, Rejection::LastReady { .. }));
-    let unknown = world.refused(&remove_source("typo", forced()));
+    let rejected = world.rejected(&remove_source("a", change()));
+    assert!(matches!(rejected, Rejection::LastReady { .. }));
+    let unknown = world.rejected(&remove_source("typo", forced()));
     assert!(matches!(unknown, Rejection::NotFound(_)));
-    world.ask(&remove_source("a", forced())).unwrap();
+    world.apply(&remove_source("a", forced())).unwrap();
     assert!(world.ids().is_empty());
 }
 
@@ -350,8 +352,8 @@ fn instance_keeps_the_time_at_which_it_stopped_being_ready() {
             at_ms,
             ..set("prod", "s", vec![put])
         };
-        world.ask(&Command::SyncInstances(command)).unwrap();
-        let restored = reborn(&world.registry);
+        world.apply(&Command::SyncInstances(command)).unwrap();
+        let restored = round_trip(&world.registry);
         let stored = restored
             .service(&service("s"))
             .unwrap()

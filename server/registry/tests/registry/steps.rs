@@ -17,7 +17,7 @@ use trimtab_registry::rollout::{Action, Move, Plan};
 use trimtab_registry::route::{BasisPoints, WHOLE, Weights};
 use trimtab_registry::state::Registry;
 
-use crate::rollout::{asked, decided, steering};
+use crate::rollout::{move_request, start_request, update_request};
 use crate::rules::set_rules;
 use crate::sources::{allow, pod, remove_source, set};
 use crate::world::*;
@@ -38,7 +38,7 @@ const ADDRESSES: [&str; 3] = ["10.0.0.1:80", "10.0.0.1:81", "web.test:80"];
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Register {
-        of: &'static str,
+        service_name: &'static str,
         group: &'static str,
         ids: Vec<&'static str>,
         address: &'static str,
@@ -46,21 +46,21 @@ pub(crate) enum Step {
         capacity: u32,
         status: DeclaredStatus,
     },
-    SetStatus(Ref, DeclaredStatus),
-    Deregister(Ref),
+    SetStatus(LeaseRef, DeclaredStatus),
+    Deregister(LeaseRef),
     ExpireLeases {
         term: u64,
-        suspect: Vec<Ref>,
-        revive: Vec<Ref>,
-        expire: Vec<Ref>,
+        suspect: Vec<LeaseRef>,
+        revive: Vec<LeaseRef>,
+        expire: Vec<LeaseRef>,
     },
     Shift {
         targets: Vec<(&'static str, Target, Option<bool>, Option<RoutePolicy>)>,
         change: Change,
     },
     Rollback {
-        of: Vec<&'static str>,
-        undo: Undone,
+        service_name: Vec<&'static str>,
+        undo: UndoSpec,
         change: Change,
     },
     Rules(&'static str, Vec<&'static str>, Change),
@@ -84,7 +84,7 @@ pub(crate) enum Step {
 
 /// The target of a rollback.
 #[derive(Clone, Debug)]
-pub(crate) enum Undone {
+pub(crate) enum UndoSpec {
     Group(Option<&'static str>),
     LastChange,
     /// All changes after this one. 0 is the newest change in the history.
@@ -93,15 +93,21 @@ pub(crate) enum Undone {
 
 /// A reference to the current lease of an instance, or to a wrong lease.
 #[derive(Clone, Debug)]
-pub(crate) struct Ref {
-    of: &'static str,
+pub(crate) struct LeaseRef {
+    service_name: &'static str,
     id: &'static str,
-    wrong: Option<u64>,
+    wrong_lease: Option<u64>,
 }
 
-fn refs() -> impl Strategy<Value = Ref> {
-    let wrong = prop_oneof![4 => Just(None), 1 => (0..30u64).prop_map(Some)];
-    (select(&SERVICES), select(&INSTANCES), wrong).prop_map(|(of, id, wrong)| Ref { of, id, wrong })
+fn refs() -> impl Strategy<Value = LeaseRef> {
+    let wrong_lease = prop_oneof![4 => Just(None), 1 => (0..30u64).prop_map(Some)];
+    (select(&SERVICES), select(&INSTANCES), wrong_lease).prop_map(
+        |(service_name, id, wrong_lease)| LeaseRef {
+            service_name,
+            id,
+            wrong_lease,
+        },
+    )
 }
 
 fn statuses() -> impl Strategy<Value = DeclaredStatus> {
@@ -158,7 +164,7 @@ pub(crate) fn targets() -> impl Strategy<Value = Target> {
 pub(crate) fn policies() -> impl Strategy<Value = RoutePolicy> + Clone {
     prop_oneof![
         Just(RoutePolicy::default()),
-        Just(every_policy()),
+        Just(full_policy()),
         (0..=10_000u32).prop_map(|size| RoutePolicy {
             subset_size: Count::new("subset_size", size).unwrap(),
             ..RoutePolicy::default()
@@ -187,8 +193,8 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
         statuses(),
     )
         .prop_map(
-            |(of, group, ids, (address, process_id), capacity, status)| Step::Register {
-                of,
+            |(service_name, group, ids, (address, process_id), capacity, status)| Step::Register {
+                service_name,
                 group,
                 ids,
                 address,
@@ -211,20 +217,22 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
         });
     let maybe = prop_oneof![6 => Just(None), 1 => any::<bool>().prop_map(Some)];
     let policy = prop_oneof![3 => Just(None), 1 => policies().prop_map(Some)];
-    let one = move |of| (Just(of), targets(), maybe.clone(), policy.clone());
-    let each = services().prop_flat_map(move |of| of.into_iter().map(&one).collect::<Vec<_>>());
+    let one = move |service_name| (Just(service_name), targets(), maybe.clone(), policy.clone());
+    let each = services()
+        .prop_flat_map(move |service_name| service_name.into_iter().map(&one).collect::<Vec<_>>());
     let shift = (each, changes()).prop_map(|(targets, change)| Step::Shift { targets, change });
     let undo = prop_oneof![
-        2 => Just(Undone::Group(None)),
-        1 => select(&GROUPS).prop_map(|name| Undone::Group(Some(name))),
-        1 => Just(Undone::LastChange),
-        1 => (0..6usize).prop_map(Undone::After),
+        2 => Just(UndoSpec::Group(None)),
+        1 => select(&GROUPS).prop_map(|name| UndoSpec::Group(Some(name))),
+        1 => Just(UndoSpec::LastChange),
+        1 => (0..6usize).prop_map(UndoSpec::After),
     ];
-    let rollback = (services(), undo, changes()).prop_map(|(of, undo, change)| Step::Rollback {
-        of,
-        undo,
-        change,
-    });
+    let rollback =
+        (services(), undo, changes()).prop_map(|(service_name, undo, change)| Step::Rollback {
+            service_name,
+            undo,
+            change,
+        });
     let adjustment = prop_oneof![
         Just(Adjustment::Drain(None)),
         Just(Adjustment::DrainProcess(7)),
@@ -241,13 +249,13 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
         5 => shift,
         3 => rollback,
         3 => (select(&SERVICES), proptest::sample::subsequence(&GROUPS, 0..=2), changes())
-            .prop_map(|(of, groups, change)| Step::Rules(of, groups, change)),
+            .prop_map(|(service_name, groups, change)| Step::Rules(service_name, groups, change)),
         5 => rollout_steps(),
         5 => source_steps(),
         1 => (select(&SERVICES), select(&GROUPS), changes())
-            .prop_map(|(of, name, change)| Step::Teardown(of, name, change)),
+            .prop_map(|(service_name, name, change)| Step::Teardown(service_name, name, change)),
         1 => (select(&SERVICES), select(&INSTANCES), adjustment)
-            .prop_map(|(of, id, adjustment)| Step::Adjust(of, id, adjustment)),
+            .prop_map(|(service_name, id, adjustment)| Step::Adjust(service_name, id, adjustment)),
         1 => (select(&IDENTITIES), any::<bool>())
             .prop_map(|(identity, restore)| Step::Revoke(identity, restore)),
     ]
@@ -272,9 +280,9 @@ fn source_steps() -> impl Strategy<Value = Step> {
     let denies = proptest::bool::weighted(0.2);
     prop_oneof![
         6 => (select(&SOURCES), select(&SERVICES), pods)
-            .prop_map(|(source, of, pods)| Step::Sync(source, of, pods)),
+            .prop_map(|(source, service_name, pods)| Step::Sync(source, service_name, pods)),
         4 => (select(&SOURCES), select(&SERVICES), denies, changes())
-            .prop_map(|(source, of, deny, change)| Step::Allow(source, of, deny, change)),
+            .prop_map(|(source, service_name, deny, change)| Step::Allow(source, service_name, deny, change)),
         1 => (select(&SOURCES), changes())
             .prop_map(|(source, change)| Step::RemoveSource(source, change)),
     ]
@@ -304,28 +312,41 @@ fn rollout_steps() -> impl Strategy<Value = Step> {
         Move::Warn,
     ];
     prop_oneof![
-        (services(), select(&GROUPS), any::<bool>(), changes())
-            .prop_map(|(of, name, replace, change)| Step::StartRollout(of, name, replace, change)),
+        (services(), select(&GROUPS), any::<bool>(), changes()).prop_map(
+            |(service_name, name, replace, change)| Step::StartRollout(
+                service_name,
+                name,
+                replace,
+                change
+            )
+        ),
         (select(&SERVICES), select(&GROUPS), any::<bool>())
-            .prop_map(|(of, name, replace)| Step::Bake(of, name, replace)),
-        (select(&SERVICES), select(&GROUPS), changes())
-            .prop_map(|(of, name, change)| Step::TeardownReplacedBy(of, name, change)),
-        (select(&SERVICES), select(actions), changes())
-            .prop_map(|(of, action, change)| Step::UpdateRollout(of, action, change)),
-        (select(&SERVICES), select(moves)).prop_map(|(of, to)| Step::MoveRollout(of, to)),
+            .prop_map(|(service_name, name, replace)| Step::Bake(service_name, name, replace)),
+        (select(&SERVICES), select(&GROUPS), changes()).prop_map(|(service_name, name, change)| {
+            Step::TeardownReplacedBy(service_name, name, change)
+        }),
+        (select(&SERVICES), select(actions), changes()).prop_map(
+            |(service_name, action, change)| Step::UpdateRollout(service_name, action, change)
+        ),
+        (select(&SERVICES), select(moves))
+            .prop_map(|(service_name, to)| Step::MoveRollout(service_name, to)),
     ]
 }
 
-impl Ref {
+impl LeaseRef {
     fn key(&self, registry: &Registry) -> LeaseKey {
         let present = registry
-            .service(&service(self.of))
+            .service(&service(self.service_name))
             .and_then(|found| found.instance(&instance(self.id)))
             .map(|found| found.lease);
         LeaseKey {
-            service: service(self.of),
+            service: service(self.service_name),
             instance: instance(self.id),
-            lease: self.wrong.map(Revision).or(present).unwrap_or_default(),
+            lease: self
+                .wrong_lease
+                .map(Revision)
+                .or(present)
+                .unwrap_or_default(),
         }
     }
 
@@ -346,7 +367,7 @@ impl Step {
     pub(crate) fn command(&self, registry: &Registry) -> Command {
         match self.clone() {
             Step::Register {
-                of,
+                service_name,
                 group,
                 ids,
                 address,
@@ -361,7 +382,7 @@ impl Step {
                     status,
                     ..spec(group, id)
                 });
-                register_alike(of, &specs.collect::<Vec<_>>())
+                register_batch(service_name, &specs.collect::<Vec<_>>())
             }
             Step::SetStatus(lease, status) => set_status(lease.key(registry), status),
             Step::Deregister(lease) => deregister(lease.key(registry)),
@@ -378,26 +399,33 @@ impl Step {
                 expire: expire.iter().map(|lease| lease.expiry(registry)).collect(),
             }),
             Step::Shift { targets, change } => {
-                let shifts = targets.into_iter().map(|(of, target, expected, policy)| {
-                    let mut asked = to(of, target);
-                    let route = registry.service(&service(of));
-                    let route = route.map_or(Revision(1), |found| found.route_revision());
-                    asked.expected = expected.map(|right| Revision(route.0 + u64::from(!right)));
-                    asked.policy = policy;
-                    asked
-                });
+                let shifts = targets
+                    .into_iter()
+                    .map(|(service_name, target, expected, policy)| {
+                        let mut request = to(service_name, target);
+                        let route = registry.service(&service(service_name));
+                        let route = route.map_or(Revision(1), |found| found.route_revision());
+                        request.expected =
+                            expected.map(|right| Revision(route.0 + u64::from(!right)));
+                        request.policy = policy;
+                        request
+                    });
                 shift(shifts.collect(), change)
             }
-            Step::Rollback { of, undo, change } => {
-                let targets = of.into_iter().map(|of| {
-                    let found = registry.service(&service(of));
+            Step::Rollback {
+                service_name,
+                undo,
+                change,
+            } => {
+                let targets = service_name.into_iter().map(|service_name| {
+                    let found = registry.service(&service(service_name));
                     let nth = |n| found?.history().nth(n).map(|change| change.revision);
                     RollbackTarget {
-                        service: service(of),
+                        service: service(service_name),
                         undo: match undo {
-                            Undone::Group(name) => Undo::Group(name.map(group)),
-                            Undone::LastChange => Undo::LastChange,
-                            Undone::After(n) => Undo::Since(nth(n).unwrap_or(Revision(9_999))),
+                            UndoSpec::Group(name) => Undo::Group(name.map(group)),
+                            UndoSpec::LastChange => Undo::LastChange,
+                            UndoSpec::After(n) => Undo::Since(nth(n).unwrap_or(Revision(9_999))),
                         },
                         expected: None,
                     }
@@ -405,11 +433,14 @@ impl Step {
                 let targets = targets.collect();
                 Command::Rollback(trimtab_registry::command::Rollback { targets, change })
             }
-            Step::Rules(of, groups, change) => set_rules(of, &groups, change),
-            Step::Teardown(of, name, change) => teardown(of, name, change),
-            Step::Adjust(of, id, adjustment) => adjust(of, id, adjustment),
-            Step::StartRollout(of, name, replace, change) => {
-                let canaries: Vec<_> = of.into_iter().map(|of| (of, name)).collect();
+            Step::Rules(service_name, groups, change) => set_rules(service_name, &groups, change),
+            Step::Teardown(service_name, name, change) => teardown(service_name, name, change),
+            Step::Adjust(service_name, id, adjustment) => adjust(service_name, id, adjustment),
+            Step::StartRollout(service_name, name, replace, change) => {
+                let canaries: Vec<_> = service_name
+                    .into_iter()
+                    .map(|service_name| (service_name, name))
+                    .collect();
                 let plan = Plan {
                     teardown_after_seconds: Some(1),
                     ..Plan::default()
@@ -418,39 +449,41 @@ impl Step {
                     plan,
                     replace,
                     change,
-                    ..asked(&canaries)
+                    ..start_request(&canaries)
                 })
             }
-            Step::Bake(of, name, replace) => Command::StartRollout(StartRollout {
+            Step::Bake(service_name, name, replace) => Command::StartRollout(StartRollout {
                 plan: Plan {
                     is_bake: true,
                     ..Plan::default()
                 },
                 replace,
-                ..asked(&[(of, name)])
+                ..start_request(&[(service_name, name)])
             }),
-            Step::TeardownReplacedBy(of, name, change) => Command::Teardown(Teardown {
-                service: service(of),
+            Step::TeardownReplacedBy(service_name, name, change) => Command::Teardown(Teardown {
+                service: service(service_name),
                 group: group(name),
                 predecessors: true,
                 end_streams_after_ms: 0,
                 expected: None,
                 change,
             }),
-            Step::UpdateRollout(of, action, change) => {
-                Command::UpdateRollout(steering(of, action, change))
+            Step::UpdateRollout(service_name, action, change) => {
+                Command::UpdateRollout(update_request(service_name, action, change))
             }
-            Step::MoveRollout(of, to) => Command::MoveRollout(decided(registry, of, to)),
+            Step::MoveRollout(service_name, to) => {
+                Command::MoveRollout(move_request(registry, service_name, to))
+            }
             Step::Revoke(identity, restore) => revoke(identity, restore),
-            Step::Sync(source, of, pods) => {
+            Step::Sync(source, service_name, pods) => {
                 let pods = pods
                     .into_iter()
                     .map(|(id, group, status)| pod(group, id, status));
-                let mut parts = registry.difference(set(source, of, pods.collect()));
+                let mut parts = registry.difference(set(source, service_name, pods.collect()));
                 Command::SyncInstances(parts.remove(0))
             }
-            Step::Allow(source, of, deny, change) => {
-                allow(of, &format!("{source}/shop"), deny, change)
+            Step::Allow(source, service_name, deny, change) => {
+                allow(service_name, &format!("{source}/shop"), deny, change)
             }
             Step::RemoveSource(source, change) => remove_source(source, change),
         }
@@ -460,9 +493,9 @@ impl Step {
 /// A registry in which each service has one instance in each group.
 pub(crate) fn populated() -> World {
     let mut world = World::default();
-    for of in SERVICES {
+    for service_name in SERVICES {
         for name in GROUPS {
-            world.grow(of, name, 1);
+            world.add_instances(service_name, name, 1);
         }
     }
     world

@@ -12,7 +12,7 @@ use prost::Message;
 use trimtab_registry::command::{Adjustment, Command, ConfirmNotification};
 use trimtab_registry::rollout::Move;
 
-use crate::rollout::{decided, start};
+use crate::rollout::{move_request, start};
 use crate::steps::{GROUPS, SERVICES, steps};
 use crate::world::*;
 
@@ -38,7 +38,7 @@ struct Entry {
 }
 
 fn apply(world: &mut World, command: &Command) -> Entry {
-    let is_accepted = world.ask(command).is_ok();
+    let is_accepted = world.apply(command).is_ok();
     let [(index, outcome_hash), _] = world.registry.outcome_hashes();
     Entry {
         index,
@@ -107,7 +107,7 @@ fn record_random_history(runner: &mut TestRunner, entries: &mut Vec<Entry>) {
         entries.push(apply(&mut world, &command));
     }
 
-    let rollout = decided(&world.registry, "s0", Move::Stay);
+    let rollout = move_request(&world.registry, "s0", Move::Stay);
     let confirm = Command::ConfirmNotification(ConfirmNotification {
         id: rollout.id,
         revision: rollout.from,

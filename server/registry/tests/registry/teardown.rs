@@ -7,7 +7,7 @@ use trimtab_registry::rejection::{Missing, Rejection};
 
 use crate::world::*;
 
-fn told(outcome: Result<Outcome, Rejection>) -> u32 {
+fn retiring_count(outcome: Result<Outcome, Rejection>) -> u32 {
     match outcome {
         Ok(Outcome::TornDown { instances, .. }) => instances,
         other => panic!("{other:?}"),
@@ -18,7 +18,10 @@ fn told(outcome: Result<Outcome, Rejection>) -> u32 {
 fn group_is_removed_with_its_last_instance() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
-    assert_eq!(told(world.ask(&teardown("s", "v1", change()))), 2);
+    assert_eq!(
+        retiring_count(world.apply(&teardown("s", "v1", change()))),
+        2
+    );
     let retiring = Event::GroupRetiring {
         service: service("s"),
         group: group("v1"),
@@ -40,17 +43,20 @@ fn group_is_removed_with_its_last_instance() {
     );
 
     // A repeated teardown gets the same answer.
-    assert_eq!(told(world.ask(&teardown("s", "v1", change()))), 2);
+    assert_eq!(
+        retiring_count(world.apply(&teardown("s", "v1", change()))),
+        2
+    );
     assert!(world.events.is_empty());
 
-    let rejection = world.refused(&register("s", "v1", "late"));
+    let rejection = world.rejected(&register("s", "v1", "late"));
     assert!(matches!(rejection, Rejection::GroupRetiring { .. }));
     for id in ["v1-0", "v1-1"] {
         let lease = world.lease("s", id);
-        world.ask(&deregister(lease)).unwrap();
+        world.apply(&deregister(lease)).unwrap();
     }
     assert_eq!(world.groups("s"), "v2:ACTIVE");
-    let rejection = world.refused(&teardown("s", "v1", change()));
+    let rejection = world.rejected(&teardown("s", "v1", change()));
     assert!(matches!(
         rejection,
         Rejection::NotFound(Missing::Group { .. })
@@ -62,9 +68,12 @@ fn an_empty_group_goes_at_once() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE");
-    assert_eq!(told(world.ask(&teardown("s", "v1", change()))), 0);
+    assert_eq!(
+        retiring_count(world.apply(&teardown("s", "v1", change()))),
+        0
+    );
     assert_eq!(world.groups("s"), "v2:ACTIVE");
     assert_eq!(world.events, vec![Event::ServiceChanged(service("s"))]);
 }
@@ -74,7 +83,7 @@ fn a_group_with_weight_stays() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(canary("v2", 1_250)).unwrap();
     for change in [change(), forced()] {
-        let rejection = world.refused(&teardown("s", "v2", change));
+        let rejection = world.rejected(&teardown("s", "v2", change));
         assert_eq!(
             rejection.to_string(),
             "group v2 of service s still gets 12.5% of the calls: give them to another group first"
@@ -85,14 +94,17 @@ fn a_group_with_weight_stays() {
 #[test]
 fn the_only_group_goes_by_force_and_the_service_with_it() {
     let mut world = World::with(&[("v1", 1)]);
-    let rejection = world.refused(&teardown("s", "v1", change()));
+    let rejection = world.rejected(&teardown("s", "v1", change()));
     assert!(
         rejection
             .to_string()
             .contains("its teardown ends the service")
     );
 
-    assert_eq!(told(world.ask(&teardown("s", "v1", forced()))), 1);
+    assert_eq!(
+        retiring_count(world.apply(&teardown("s", "v1", forced()))),
+        1
+    );
     let at = world.registry.applied().revision();
     assert!(
         world
@@ -100,14 +112,14 @@ fn the_only_group_goes_by_force_and_the_service_with_it() {
             .contains(&Event::ServiceEnded(service("s"), at))
     );
     assert_eq!(world.registry.view(&service("s")), None);
-    let rejection = world.refused(&shift(vec![to("s", switch("v1"))], forced()));
+    let rejection = world.rejected(&shift(vec![to("s", switch("v1"))], forced()));
     assert!(matches!(
         rejection,
         Rejection::NotFound(Missing::Service(_))
     ));
 
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease.clone())).unwrap();
+    world.apply(&deregister(lease.clone())).unwrap();
     assert_eq!(world.events, vec![Event::LeaseEnded { key: lease }]);
     assert_eq!(world.registry.services().len(), 0);
 }
@@ -115,25 +127,28 @@ fn the_only_group_goes_by_force_and_the_service_with_it() {
 #[test]
 fn ended_service_can_be_registered_again() {
     let mut world = World::with(&[("v1", 1)]);
-    world.ask(&teardown("s", "v1", forced())).unwrap();
+    world.apply(&teardown("s", "v1", forced())).unwrap();
     world.register("s", "v2", "new");
     assert_eq!(world.weights("s"), "v2=10000");
     assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE");
-    let rejection = world.refused(&rollback("s", Undo::Group(None)));
-    let said = rejection.to_string();
-    assert!(said.contains("knows no earlier route"), "{said}");
+    let rejection = world.rejected(&rollback("s", Undo::Group(None)));
+    let message = rejection.to_string();
+    assert!(message.contains("knows no earlier route"), "{message}");
 }
 
 #[test]
 fn a_service_without_instances_ends_at_once() {
     let mut world = World::with(&[("v1", 1)]);
     let lease = world.lease("s", "v1-0");
-    world.ask(&deregister(lease)).unwrap();
+    world.apply(&deregister(lease)).unwrap();
     assert_eq!(
         world.groups("s"),
         "v1:ACTIVE",
         "the service must keep its name and route"
     );
-    assert_eq!(told(world.ask(&teardown("s", "v1", forced()))), 0);
+    assert_eq!(
+        retiring_count(world.apply(&teardown("s", "v1", forced()))),
+        0
+    );
     assert_eq!(world.registry.services().len(), 0);
 }

@@ -13,7 +13,7 @@ use trimtab_registry::instance::{
 };
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::notice::{NextStep, Notice};
-use trimtab_registry::outcome::{Applied, Outcome, Routed};
+use trimtab_registry::outcome::{Applied, Outcome, RouteUpdate};
 use trimtab_registry::policy::{
     Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span,
 };
@@ -53,15 +53,15 @@ impl World {
     pub(crate) fn with(groups: &[(&str, usize)]) -> Self {
         let mut world = Self::default();
         for (name, count) in groups {
-            world.grow("s", name, *count);
+            world.add_instances("s", name, *count);
         }
         world
     }
 
     /// Adds the ready instances "GROUP-0", "GROUP-1" and so on to a group.
-    pub(crate) fn grow(&mut self, of: &str, in_group: &str, count: usize) {
+    pub(crate) fn add_instances(&mut self, service_name: &str, group_name: &str, count: usize) {
         for i in 0..count {
-            self.register(of, in_group, &format!("{in_group}-{i}"));
+            self.register(service_name, group_name, &format!("{group_name}-{i}"));
         }
     }
 
@@ -72,80 +72,80 @@ impl World {
         }
     }
 
-    pub(crate) fn ask(&mut self, command: &Command) -> Result<Outcome, Rejection> {
+    pub(crate) fn apply(&mut self, command: &Command) -> Result<Outcome, Rejection> {
         let Applied { outcome, events } = self.registry.apply(self.next(), command);
         self.events = without_audited_changes(events);
         outcome
     }
 
-    pub(crate) fn register(&mut self, of: &str, in_group: &str, id: &str) -> LeaseKey {
-        self.ask(&register(of, in_group, id)).unwrap();
-        self.lease(of, id)
+    pub(crate) fn register(&mut self, service_name: &str, group_name: &str, id: &str) -> LeaseKey {
+        self.apply(&register(service_name, group_name, id)).unwrap();
+        self.lease(service_name, id)
     }
 
-    pub(crate) fn lease(&self, of: &str, id: &str) -> LeaseKey {
-        let found = self.registry.service(&service(of)).unwrap();
+    pub(crate) fn lease(&self, service_name: &str, id: &str) -> LeaseKey {
+        let found = self.registry.service(&service(service_name)).unwrap();
         let instance = found.instance(&instance(id)).unwrap();
-        instance.lease_key(&service(of))
+        instance.lease_key(&service(service_name))
     }
 
-    pub(crate) fn status(&self, of: &str, id: &str) -> Option<Status> {
-        let found = self.registry.service(&service(of))?;
+    pub(crate) fn status(&self, service_name: &str, id: &str) -> Option<Status> {
+        let found = self.registry.service(&service(service_name))?;
         Some(found.instance(&instance(id))?.status())
     }
 
     /// The weights of a service, in the format "v1=9000 v2=1000".
-    pub(crate) fn weights(&self, of: &str) -> String {
-        let view = self.registry.view(&service(of)).unwrap();
-        show(&view.route.weights)
+    pub(crate) fn weights(&self, service_name: &str) -> String {
+        let view = self.registry.view(&service(service_name)).unwrap();
+        format_weights(&view.route.weights)
     }
 
     /// The groups of a service, in the format "v1:ACTIVE v2:DARK".
-    pub(crate) fn groups(&self, of: &str) -> String {
-        let view = self.registry.view(&service(of)).unwrap();
+    pub(crate) fn groups(&self, service_name: &str) -> String {
+        let view = self.registry.view(&service(service_name)).unwrap();
         let groups = view.groups.iter();
-        let shown: Vec<String> = groups
+        let entries: Vec<String> = groups
             .map(|(name, state)| format!("{name}:{state}"))
             .collect();
-        shown.join(" ")
+        entries.join(" ")
     }
 
-    pub(crate) fn route_revision(&self, of: &str) -> Revision {
+    pub(crate) fn route_revision(&self, service_name: &str) -> Revision {
         self.registry
-            .service(&service(of))
+            .service(&service(service_name))
             .unwrap()
             .route_revision()
     }
 
-    pub(crate) fn shift(&mut self, target: Target) -> Result<Routed, Rejection> {
+    pub(crate) fn shift(&mut self, target: Target) -> Result<RouteUpdate, Rejection> {
         self.routed(&shift(vec![to("s", target)], change()))
     }
 
-    pub(crate) fn retry(&mut self, target: Target) -> Result<Routed, Rejection> {
+    pub(crate) fn retry(&mut self, target: Target) -> Result<RouteUpdate, Rejection> {
         self.routed(&shift(vec![to("s", target)], retried()))
     }
 
-    pub(crate) fn rollback(&mut self) -> Result<Routed, Rejection> {
+    pub(crate) fn rollback(&mut self) -> Result<RouteUpdate, Rejection> {
         self.routed(&rollback("s", Undo::Group(None)))
     }
 
     /// Rolls back only the last change.
-    pub(crate) fn step_back(&mut self) -> Result<Routed, Rejection> {
+    pub(crate) fn step_back(&mut self) -> Result<RouteUpdate, Rejection> {
         self.routed(&rollback("s", Undo::LastChange))
     }
 
-    pub(crate) fn routed(&mut self, command: &Command) -> Result<Routed, Rejection> {
-        match self.ask(command)? {
+    pub(crate) fn routed(&mut self, command: &Command) -> Result<RouteUpdate, Rejection> {
+        match self.apply(command)? {
             Outcome::Shifted(routed) | Outcome::RolledBack(routed) => Ok(routed),
             other => panic!("not an answer to a change of routes: {other:?}"),
         }
     }
 
     /// Applies a command that must be refused. Checks that it changes nothing.
-    pub(crate) fn refused(&mut self, command: &Command) -> Rejection {
+    pub(crate) fn rejected(&mut self, command: &Command) -> Rejection {
         let before = self.registry.clone();
         let planned = self.registry.plan(command).unwrap_err();
-        let rejection = self.ask(command).unwrap_err();
+        let rejection = self.apply(command).unwrap_err();
         assert_eq!(
             planned, rejection,
             "a dry run must return the same rejection"
@@ -163,13 +163,13 @@ pub(crate) fn assert_same_contents(a: &Registry, b: &Registry) {
     assert_eq!(a.services().len(), b.services().len());
     for (a, b) in a.services().zip(b.services()) {
         assert_eq!(a.revision(), b.revision());
-        assert_same_but_for_the_view(a, b);
+        assert_same_except_view(a, b);
     }
 }
 
 /// Checks that two services are equal, except for the revision of the view and the remembered
 /// requests.
-pub(crate) fn assert_same_but_for_the_view(old: &Service, new: &Service) {
+pub(crate) fn assert_same_except_view(old: &Service, new: &Service) {
     assert_eq!(old.name(), new.name());
     assert_eq!(old.route(), new.route());
     assert_eq!(old.route_revision(), new.route_revision());
@@ -245,10 +245,10 @@ pub(crate) fn named(request_id: &str) -> Change {
     }
 }
 
-pub(crate) fn spec(in_group: &str, id: &str) -> InstanceSpec {
+pub(crate) fn spec(group_name: &str, id: &str) -> InstanceSpec {
     InstanceSpec {
         id: instance(id),
-        group: group(in_group),
+        group: group(group_name),
         address: Address::parse(&format!("{id}.test:8080")).unwrap(),
         zone: Zone::parse("eu-west-1a").unwrap(),
         capacity: Capacity::default(),
@@ -262,13 +262,13 @@ pub(crate) fn spec(in_group: &str, id: &str) -> InstanceSpec {
     }
 }
 
-pub(crate) fn register(of: &str, in_group: &str, id: &str) -> Command {
-    register_spec(of, spec(in_group, id))
+pub(crate) fn register(service_name: &str, group_name: &str, id: &str) -> Command {
+    register_spec(service_name, spec(group_name, id))
 }
 
-pub(crate) fn register_spec(of: &str, spec: InstanceSpec) -> Command {
+pub(crate) fn register_spec(service_name: &str, spec: InstanceSpec) -> Command {
     Command::Register(Register {
-        service: service(of),
+        service: service(service_name),
         instance: spec,
         ttl: Ttl::default(),
         at_ms: 1_700_000_000_000,
@@ -278,8 +278,8 @@ pub(crate) fn register_spec(of: &str, spec: InstanceSpec) -> Command {
 }
 
 /// Registers several instances with one command. Only their ids, addresses and statuses may differ.
-pub(crate) fn register_alike(of: &str, specs: &[InstanceSpec]) -> Command {
-    let Command::Register(first) = register_spec(of, specs[0].clone()) else {
+pub(crate) fn register_batch(service_name: &str, specs: &[InstanceSpec]) -> Command {
+    let Command::Register(first) = register_spec(service_name, specs[0].clone()) else {
         panic!("not a registration");
     };
     let others = specs[1..].iter().cloned().map(Into::into).collect();
@@ -316,10 +316,10 @@ pub(crate) fn forget(services: &[&str]) -> Command {
     })
 }
 
-pub(crate) fn expire_leases(asked: ExpireLeases) -> Command {
+pub(crate) fn expire_leases(request: ExpireLeases) -> Command {
     Command::ExpireLeases(ExpireLeases {
         term: TERM,
-        ..asked
+        ..request
     })
 }
 
@@ -334,9 +334,9 @@ pub(crate) fn shift(shifts: Vec<ServiceShift>, change: Change) -> Command {
     Command::Shift(Shift { shifts, change })
 }
 
-pub(crate) fn to(of: &str, target: Target) -> ServiceShift {
+pub(crate) fn to(service_name: &str, target: Target) -> ServiceShift {
     ServiceShift {
-        service: service(of),
+        service: service(service_name),
         target,
         expected: None,
         min_ready: None,
@@ -371,7 +371,7 @@ pub(crate) fn even(name: &str) -> Target {
 }
 
 /// A policy in which no field has its default value.
-pub(crate) fn every_policy() -> RoutePolicy {
+pub(crate) fn full_policy() -> RoutePolicy {
     RoutePolicy {
         fallback: FallbackPolicy::Standby,
         balancing: Balancing::ConsistentHash,
@@ -388,22 +388,22 @@ pub(crate) fn every_policy() -> RoutePolicy {
 }
 
 /// Changes only the policy of a service. The weights stay the same.
-pub(crate) fn policy(of: &str, policy: RoutePolicy) -> Command {
-    let keep = to(of, Target::Keep);
-    let asked = ServiceShift {
+pub(crate) fn policy(service_name: &str, policy: RoutePolicy) -> Command {
+    let keep = to(service_name, Target::Keep);
+    let request = ServiceShift {
         policy: Some(policy),
         ..keep
     };
-    shift(vec![asked], change())
+    shift(vec![request], change())
 }
 
-pub(crate) fn rollback(of: &str, undo: Undo) -> Command {
-    rollback_all(&[of], undo, change())
+pub(crate) fn rollback(service_name: &str, undo: Undo) -> Command {
+    rollback_all(&[service_name], undo, change())
 }
 
 /// Rolls back each service in the same way.
-pub(crate) fn rollback_all(of: &[&str], undo: Undo, change: Change) -> Command {
-    let targets = of.iter().map(|name| RollbackTarget {
+pub(crate) fn rollback_all(service_name: &[&str], undo: Undo, change: Change) -> Command {
+    let targets = service_name.iter().map(|name| RollbackTarget {
         service: service(name),
         undo: undo.clone(),
         expected: None,
@@ -414,9 +414,9 @@ pub(crate) fn rollback_all(of: &[&str], undo: Undo, change: Change) -> Command {
     })
 }
 
-pub(crate) fn teardown(of: &str, name: &str, change: Change) -> Command {
+pub(crate) fn teardown(service_name: &str, name: &str, change: Change) -> Command {
     Command::Teardown(Teardown {
-        service: service(of),
+        service: service(service_name),
         group: group(name),
         predecessors: false,
         end_streams_after_ms: 0,
@@ -425,9 +425,9 @@ pub(crate) fn teardown(of: &str, name: &str, change: Change) -> Command {
     })
 }
 
-pub(crate) fn adjust(of: &str, id: &str, adjustment: Adjustment) -> Command {
+pub(crate) fn adjust(service_name: &str, id: &str, adjustment: Adjustment) -> Command {
     Command::AdjustInstance(AdjustInstance {
-        service: service(of),
+        service: service(service_name),
         instance: instance(id),
         adjustment,
         expected: None,
@@ -435,12 +435,12 @@ pub(crate) fn adjust(of: &str, id: &str, adjustment: Adjustment) -> Command {
     })
 }
 
-pub(crate) fn show(weights: &Weights) -> String {
-    let shown: Vec<String> = weights
+pub(crate) fn format_weights(weights: &Weights) -> String {
+    let entries: Vec<String> = weights
         .iter()
         .map(|(name, weight)| format!("{name}={weight}"))
         .collect();
-    shown.join(" ")
+    entries.join(" ")
 }
 
 /// Such as "To go back: Abort s v2".

@@ -9,10 +9,10 @@ use prost::Message;
 use trimtab_registry::instance::Instance;
 
 use crate::interval::Sample;
-use crate::statistics::tally::PARTS_MAX;
+use crate::statistics::tally::SEGMENTS_MAX;
 
 /// An instance may fail so many of its first calls.
-const FAILURES: u64 = 3;
+const FAILURES_PER_INSTANCE: u64 = 3;
 
 /// The most failures that are left out for all instances of a release, in the whole rollout.
 const FAILURES_MAX: u64 = 30;
@@ -37,8 +37,9 @@ impl ColdStarts {
             .retain(|id, _| ready.iter().any(|ready| ready.id().as_str() == id));
 
         for (id, load) in &mut sample.instances {
-            if !self.allowances.contains_key(id.as_str()) && self.allowances.len() < PARTS_MAX {
-                self.allowances.insert(id.to_string(), FAILURES);
+            if !self.allowances.contains_key(id.as_str()) && self.allowances.len() < SEGMENTS_MAX {
+                self.allowances
+                    .insert(id.to_string(), FAILURES_PER_INSTANCE);
             }
             let Some(allowance) = self.allowances.get_mut(id.as_str()) else {
                 continue;
@@ -55,7 +56,7 @@ impl ColdStarts {
                 *allowance - failures
             };
             self.failures += failures;
-            sample.cold_failures += failures;
+            sample.cold_start_failures += failures;
 
             for load in [load, &mut sample.load] {
                 load.requests = load.requests.saturating_sub(failures);
@@ -63,7 +64,7 @@ impl ColdStarts {
             }
         }
 
-        self.later_requests = match sample.cold_failures {
+        self.later_requests = match sample.cold_start_failures {
             0 => self.later_requests.saturating_add(sample.load.requests),
             _ => 0,
         };

@@ -15,9 +15,9 @@ impl Compression {
     /// Adds an interval. Returns the methods that only the canary compresses.
     pub(super) fn add(&mut self, interval: &Sides<Sample>) -> Vec<String> {
         for side in Side::BOTH {
-            for (sampled, _) in interval[side].samples.rows() {
-                if sampled.is_compressed && self.0[side].len() < 5 * METHODS_MAX {
-                    self.0[side].insert(sampled.method.clone());
+            for (sample_key, _) in interval[side].samples.rows() {
+                if sample_key.is_compressed && self.0[side].len() < 5 * METHODS_MAX {
+                    self.0[side].insert(sample_key.method.clone());
                 }
             }
         }

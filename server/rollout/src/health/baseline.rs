@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use trimtab_load::methods::METHODS_MAX;
-use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::rate::significantly_exceeds;
 use trimtab_load::summary::{Summary, median};
 use trimtab_load::table::{Sums, Table};
 use trimtab_load::threshold::Threshold;
@@ -21,25 +21,25 @@ pub(crate) const REQUESTS_MIN: f64 = 300.0;
 pub(super) struct Baseline {
     /// The part of the calls that fail.
     #[prost(double, optional, tag = "1")]
-    pub(super) failed: Option<f64>,
+    pub(super) error_rate: Option<f64>,
     /// The mean latency, in milliseconds.
     #[prost(double, optional, tag = "2")]
     pub(super) latency: Option<f64>,
     /// The failures among the first calls to the control.
     #[prost(message, required, tag = "3")]
-    first_failures: Tally,
+    initial_failures: Tally,
     /// The latency of each method in the first calls.
     #[prost(btree_map = "string, message", tag = "4")]
     mix: BTreeMap<String, Tally>,
     /// The intervals that the first calls have taken.
     #[prost(uint32, tag = "5")]
-    first_intervals: u32,
+    initial_intervals: u32,
     /// The calls without a success among the first calls.
     #[prost(message, required, tag = "6")]
-    first_unsuccessful: Tally,
+    initial_unsuccessful: Tally,
     /// The part of the calls that failed in the median minute before the rollout.
     #[prost(double, tag = "7")]
-    usually_failed: f64,
+    median_error_rate: f64,
 }
 
 impl Baseline {
@@ -63,16 +63,21 @@ impl Baseline {
         let periods = minutes
             .chunks(length as usize)
             .map(|period| period.iter().copied().sum::<Summary>());
-        let failed = median(periods.map(|period| period.failures.part()));
-        let newest_failed = Some(newest.failures.part());
-        let usual_faults = failures.above(failed.unwrap_or(0.0)) * newest.failures.requests as f64;
-        let is_outage = clearly_exceeds(newest.failures.faults as f64, usual_faults);
+        let error_rate = median(periods.map(|period| period.failures.fraction()));
+        let newest_error_rate = Some(newest.failures.fraction());
+        let baseline_faults =
+            failures.above(error_rate.unwrap_or(0.0)) * newest.failures.requests as f64;
+        let is_outage = significantly_exceeds(newest.failures.faults as f64, baseline_faults);
 
         let latency = median(minutes.iter().filter_map(Summary::mean_latency));
         let newest_latency = newest.mean_latency().unwrap_or(0.0);
         Self {
-            failed: if is_outage { newest_failed } else { failed },
-            usually_failed: failed.unwrap_or(0.0),
+            error_rate: if is_outage {
+                newest_error_rate
+            } else {
+                error_rate
+            },
+            median_error_rate: error_rate.unwrap_or(0.0),
             latency: latency.map(|baseline| 1e3 * baseline.max(newest_latency)),
             ..Self::default()
         }
@@ -81,28 +86,28 @@ impl Baseline {
     /// Adds calls to the control from the first steps, until there are enough of them. These first
     /// calls give the mix of methods. They also give the failure rate and the latency, if the time
     /// before the rollout had too few calls for that.
-    pub(super) fn add_first_requests(
+    pub(super) fn add_initial_requests(
         &mut self,
         intervals: u32,
         failures: Tally,
         unsuccessful: Tally,
         table: &Table,
     ) {
-        if self.has_first_requests() {
+        if self.has_initial_requests() {
             return;
         }
 
-        self.first_intervals += intervals;
-        self.first_failures += failures;
-        self.first_unsuccessful += unsuccessful;
+        self.initial_intervals += intervals;
+        self.initial_failures += failures;
+        self.initial_unsuccessful += unsuccessful;
         for (method, latency) in latencies(table) {
             if self.mix.len() < 2 * METHODS_MAX || self.mix.contains_key(method) {
                 *self.mix.entry(method.to_owned()).or_default() += latency;
             }
         }
 
-        if self.has_first_requests() {
-            self.failed = self.failed.or(self.first_failures.mean());
+        if self.has_initial_requests() {
+            self.error_rate = self.error_rate.or(self.initial_failures.mean());
             self.latency = self.latency.or(self.mix_latency());
         }
     }
@@ -112,26 +117,26 @@ impl Baseline {
     ///
     /// Errors from load vanish while both releases run, and return when one has all calls. So until
     /// the canary `has_all_requests`, the baseline does not fall below the usual rate.
-    pub(super) fn forget_outage(
+    pub(super) fn discard_outage(
         &mut self,
         minutes: Tally,
         threshold: Threshold,
         has_all_requests: bool,
     ) -> bool {
-        let Some((baseline, now)) = self.failed.zip(minutes.mean()) else {
+        let Some((baseline, now)) = self.error_rate.zip(minutes.mean()) else {
             return false;
         };
 
         let lowest = if has_all_requests {
             0.0
         } else {
-            self.usually_failed
+            self.median_error_rate
         };
-        let highest_usual = threshold.above(now) * minutes.requests;
-        let has_recovered =
-            baseline > lowest && clearly_exceeds(baseline * minutes.requests, highest_usual);
+        let tolerated_errors = threshold.above(now) * minutes.requests;
+        let has_recovered = baseline > lowest
+            && significantly_exceeds(baseline * minutes.requests, tolerated_errors);
         if has_recovered {
-            self.failed = Some(now.max(lowest));
+            self.error_rate = Some(now.max(lowest));
         }
         has_recovered
     }
@@ -139,7 +144,7 @@ impl Baseline {
     /// The latency of some calls, as if they had the mix of methods of the control's first calls.
     /// So more calls of a slow method do not make the service look slower. If those first calls
     /// were slower than the baseline, as a few long exports make them, they are scaled down to it.
-    pub(super) fn latency_of(&self, table: &Table, settings: &Settings) -> Tally {
+    pub(super) fn weighted_latency(&self, table: &Table, settings: &Settings) -> Tally {
         let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
         // A bake at a large share has no first calls, and so no mix by which to weight the methods.
         if self.mix.is_empty() {
@@ -158,13 +163,13 @@ impl Baseline {
 
     /// The part of the calls that usually gets a redirect or a client error.
     pub(super) fn client_faults(&self) -> f64 {
-        let [unsuccessful, failed] =
-            [self.first_unsuccessful, self.first_failures].map(|tally| tally.mean().unwrap_or(0.0));
-        (unsuccessful - failed).max(0.0)
+        let [unsuccessful, error_rate] = [self.initial_unsuccessful, self.initial_failures]
+            .map(|tally| tally.mean().unwrap_or(0.0));
+        (unsuccessful - error_rate).max(0.0)
     }
 
-    fn has_first_requests(&self) -> bool {
-        self.first_intervals >= SETTLING && self.first_failures.requests >= REQUESTS_MIN
+    fn has_initial_requests(&self) -> bool {
+        self.initial_intervals >= SETTLING && self.initial_failures.requests >= REQUESTS_MIN
     }
 
     fn mix_latency(&self) -> Option<f64> {

@@ -25,9 +25,9 @@ const EXPECTED_MIN: f64 = 10.0;
 pub(super) struct Successes {
     /// The successes of the last minutes.
     #[prost(message, required, tag = "1")]
-    usual: Tally,
+    baseline: Tally,
     #[prost(message, required, tag = "2")]
-    usual_client_errors: Tally,
+    baseline_client_errors: Tally,
     /// The successes of the last interval, or of as many as usually have [`EXPECTED_MIN`].
     #[prost(message, required, tag = "3")]
     recent: Tally,
@@ -45,13 +45,13 @@ impl Successes {
         // If calls arrive independently, this is their mean in an interval that has any.
         let mean = requests / all.seconds * f64::from(interval_seconds);
         let per_interval = mean / (1.0 - (-mean).exp());
-        let usual =
+        let baseline =
             |count: f64| Tally::new(per_interval * count / requests, 1.0) * f64::from(LONG_WINDOW);
 
         let client_errors = all.client_faults as f64;
         Self {
-            usual: usual(requests - all.failures.faults as f64 - client_errors),
-            usual_client_errors: usual(client_errors),
+            baseline: baseline(requests - all.failures.faults as f64 - client_errors),
+            baseline_client_errors: baseline(client_errors),
             recent: Tally::default(),
         }
     }
@@ -67,27 +67,27 @@ impl Successes {
         let mut client_errors = 0.0;
         for sample in Side::BOTH.map(|side| &interval.sides[side]) {
             let faults = |fault, counts_overload: bool| {
-                let is_left_out = |method: &str, row: &Row| {
+                let is_excluded = |method: &str, row: &Row| {
                     settings.ignores(method) || !counts_overload && row.status.is_overload()
                 };
-                sample.faults(fault, false, is_left_out).all.total
+                sample.faults(fault, false, is_excluded).all.total
             };
             successes += sample.load.successes() as f64;
-            client_errors += faults(Fault::NoSuccess, true) - faults(Fault::Failure, false);
+            client_errors += faults(Fault::Unsuccessful, true) - faults(Fault::Failure, false);
         }
 
-        let usual = self.usual.mean().unwrap_or(0.0);
-        let memory = (1.0 - usual / EXPECTED_MIN).clamp(0.0, 1.0 - 1.0 / EXPECTED_MIN);
-        self.recent = self.recent * memory + Tally::new(successes, 1.0);
-        let have_halved = self.recent.mean() < Some(usual / 2.0);
-        let extra_errors = client_errors - self.usual_client_errors.mean().unwrap_or(0.0);
+        let baseline = self.baseline.mean().unwrap_or(0.0);
+        let decay = (1.0 - baseline / EXPECTED_MIN).clamp(0.0, 1.0 - 1.0 / EXPECTED_MIN);
+        self.recent = self.recent * decay + Tally::new(successes, 1.0);
+        let have_halved = self.recent.mean() < Some(baseline / 2.0);
+        let extra_errors = client_errors - self.baseline_client_errors.mean().unwrap_or(0.0);
 
         // A bake that can't step back must not get used to the errors, and then pass.
-        let are_replaced_by_errors = have_halved && extra_errors > usual / 4.0;
+        let are_replaced_by_errors = have_halved && extra_errors > baseline / 4.0;
         if !(are_replaced_by_errors && context.step.relies_on_baseline) {
-            self.usual = self.usual * DECAY + Tally::new(successes, 1.0);
-            self.usual_client_errors =
-                self.usual_client_errors * DECAY + Tally::new(client_errors, 1.0);
+            self.baseline = self.baseline * DECAY + Tally::new(successes, 1.0);
+            self.baseline_client_errors =
+                self.baseline_client_errors * DECAY + Tally::new(client_errors, 1.0);
         }
 
         if have_halved && !settings.is_ignored {

@@ -1,6 +1,6 @@
 //! Finds calls that go around the weights, such as those to a Kubernetes Service of both releases.
 
-use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::rate::significantly_exceeds;
 use trimtab_load::scrape::probes;
 use trimtab_registry::rollout::Canary;
 
@@ -43,7 +43,7 @@ impl Metrics {
         }
 
         let is_bypassed = |side: &Side| {
-            clearly_exceeds(
+            significantly_exceeds(
                 served[*side] - minute[*side].reported,
                 (FACTOR * minute[*side].share + MARGIN) * total,
             )

@@ -17,32 +17,32 @@ use crate::step::{LONG_WINDOW, MINUTE};
 /// A scrape is lower if its counters are below those of the last scrape. After this many lower
 /// scrapes in a row, the process is taken to have restarted. Until then they are dropped, because
 /// they may be from another worker, and a difference between two workers would be false.
-const LOWER_SCRAPES_MAX: u32 = 2;
+const COUNTER_DECREASES_MAX: u32 = 2;
 
 /// An instance with more lower scrapes in the window has several workers on one port.
 const DROPPED_MAX: u32 = 10;
 
 /// An instance is unreadable after so many failed scrapes in a row.
-const FAILED_MIN: u32 = 3;
+const FAILURES_MIN: u32 = 3;
 
 /// No instance serves this many calls between two scrapes. A larger growth is dropped, so that sums
 /// over hours do not overflow.
 const REQUESTS_MAX: u64 = 1 << 28;
 
 #[derive(Debug)]
-pub(super) struct Scraped {
+pub(super) struct InstanceScrapes {
     pub(super) side: Side,
-    pub(super) is_chosen: bool,
+    pub(super) is_selected: bool,
     pub(super) is_pending: bool,
-    pub(super) is_costly: bool,
+    pub(super) is_expensive: bool,
     /// The error of the last scrape that failed.
     pub(super) error: Option<ScrapeError>,
     /// The scrapes of each interval. The window is a minute longer than the sums need, for the
     /// levels.
     pub(super) window: Window<Entry>,
     last: Option<(Duration, Scrape)>,
-    lower_scrapes: u32,
-    failed_in_a_row: u32,
+    counter_decreases: u32,
+    consecutive_failures: u32,
     current: Entry,
     requests: Table,
     /// This instance's part of the calls that callers have reported since the last scrape that
@@ -53,7 +53,7 @@ pub(super) struct Scraped {
 /// The scrapes of one interval.
 #[derive(Debug, Default)]
 pub(super) struct Entry {
-    pub(super) answered: u32,
+    pub(super) succeeded: u32,
     pub(super) failed: u32,
     dropped: u32,
     /// The time in which `requests` and the counters have grown.
@@ -63,18 +63,18 @@ pub(super) struct Entry {
     pub(super) metrics: BTreeMap<Metric, f64>,
 }
 
-impl Scraped {
+impl InstanceScrapes {
     pub(super) fn new(side: Side) -> Self {
         Self {
             side,
-            is_chosen: true,
+            is_selected: true,
             is_pending: false,
-            is_costly: false,
+            is_expensive: false,
             error: None,
             window: Window::new(LONG_WINDOW + MINUTE),
             last: None,
-            lower_scrapes: 0,
-            failed_in_a_row: 0,
+            counter_decreases: 0,
+            consecutive_failures: 0,
             current: Entry::default(),
             requests: Table::default(),
             reported: 0.0,
@@ -95,15 +95,15 @@ impl Scraped {
             }
             Err(error) => {
                 self.current.failed += 1;
-                self.failed_in_a_row = self.failed_in_a_row.saturating_add(1);
+                self.consecutive_failures = self.consecutive_failures.saturating_add(1);
                 self.error = Some(error);
                 return;
             }
         };
 
-        self.failed_in_a_row = 0;
+        self.consecutive_failures = 0;
         let entry = &mut self.current;
-        entry.answered += 1;
+        entry.succeeded += 1;
         entry.metrics.extend(
             scrape
                 .metrics
@@ -131,15 +131,16 @@ impl Scraped {
                     .merge(&growth.requests.renamed(|route| methods.name(route)));
             } else {
                 entry.dropped += 1;
-                self.lower_scrapes += 1;
-                if self.lower_scrapes <= LOWER_SCRAPES_MAX && !scrape.has_restarted(earlier) {
+                self.counter_decreases += 1;
+                if self.counter_decreases <= COUNTER_DECREASES_MAX && !scrape.has_restarted(earlier)
+                {
                     return;
                 }
             }
         }
 
         self.last = Some((at, scrape));
-        self.lower_scrapes = 0;
+        self.counter_decreases = 0;
         self.reported = 0.0;
     }
 
@@ -148,19 +149,19 @@ impl Scraped {
         self.reported += reported;
         let served = (mem::take(&mut self.requests), self.current.seconds);
         self.window.push(mem::take(&mut self.current));
-        if self.counts_requests() && !self.has_several_workers() {
+        if self.counts_requests() && !self.has_multiple_workers() {
             served
         } else {
             Default::default()
         }
     }
 
-    pub(super) fn has_answered(&self) -> bool {
+    pub(super) fn has_responded(&self) -> bool {
         self.last.is_some()
     }
 
     pub(super) fn is_unreadable(&self) -> bool {
-        self.is_chosen && self.failed_in_a_row >= FAILED_MIN
+        self.is_selected && self.consecutive_failures >= FAILURES_MIN
     }
 
     pub(super) fn counts_requests(&self) -> bool {
@@ -169,7 +170,7 @@ impl Scraped {
             .is_some_and(|(_, scrape)| scrape.served.is_some())
     }
 
-    pub(super) fn has_several_workers(&self) -> bool {
+    pub(super) fn has_multiple_workers(&self) -> bool {
         self.window.iter().map(|entry| entry.dropped).sum::<u32>() > DROPPED_MAX
     }
 
@@ -178,6 +179,6 @@ impl Scraped {
             || self
                 .window
                 .iter()
-                .any(|entry| entry.answered + entry.failed > 0)
+                .any(|entry| entry.succeeded + entry.failed > 0)
     }
 }

@@ -6,21 +6,21 @@ use trimtab_load::scrape::names::Metric;
 use trimtab_load::summary::median;
 use trimtab_registry::name::InstanceId;
 
-use super::instance::{Entry, Scraped};
-use crate::finding::{MetricsGap, NoData, ScrapeProblem};
+use super::instance::{Entry, InstanceScrapes};
+use crate::finding::{MetricsGap, NoData, ScrapeFailure};
 use crate::step::{LONG_WINDOW, MINUTE};
 
 /// A JVM is cold while it compiles for more than this part of its CPU time.
-const COMPILER_PART_MAX: f64 = 0.1;
+const COMPILER_FRACTION_MAX: f64 = 0.1;
 
 #[derive(Debug, Default)]
-pub(crate) struct Release {
+pub(crate) struct ReleaseMetrics {
     /// The instances that were scraped.
     pub(crate) instances: usize,
     /// Whether most scrapes have failed, or the last ones of an instance.
-    is_silent: bool,
+    is_unresponsive: bool,
     /// What is wrong with one instance.
-    pub(crate) problem: Option<ScrapeProblem>,
+    pub(crate) problem: Option<ScrapeFailure>,
     /// Whether the problems concern most instances, so that the metrics cannot be used.
     pub(crate) is_unusable: bool,
     /// The sums over the instances in the whole window.
@@ -30,7 +30,7 @@ pub(crate) struct Release {
     /// The time that the scrapes of the window cover.
     pub(crate) seconds: f64,
     /// The levels of the median instance.
-    pub(crate) levels: BTreeMap<Metric, Level>,
+    pub(crate) gauges: BTreeMap<Metric, Gauge>,
     counts_requests: bool,
 }
 
@@ -44,32 +44,32 @@ pub(crate) struct Usage {
 /// The lowest value of a gauge in three minutes of the window: the first one, the one before the
 /// last, and the last one.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Level {
+pub(crate) struct Gauge {
     pub(crate) first: f64,
     pub(crate) recent: f64,
     pub(crate) now: f64,
 }
 
-impl Release {
+impl ReleaseMetrics {
     pub(super) fn new<'a>(
-        instances: impl Iterator<Item = (&'a InstanceId, &'a Scraped)> + Clone,
+        instances: impl Iterator<Item = (&'a InstanceId, &'a InstanceScrapes)> + Clone,
         intervals: u32,
-    ) -> Release {
-        let mut release = Release::default();
-        let mut answered = 0;
+    ) -> ReleaseMetrics {
+        let mut release = ReleaseMetrics::default();
+        let mut succeeded = 0;
         let mut failed = 0;
         let mut with_workers = 0;
         for (id, instance) in instances.clone() {
             release.instances += 1;
             release.counts_requests |= instance.counts_requests();
-            release.is_silent |= instance.is_unreadable();
-            if instance.has_several_workers() {
+            release.is_unresponsive |= instance.is_unreadable();
+            if instance.has_multiple_workers() {
                 with_workers += 1;
-                release.problem = Some(ScrapeProblem::CountersReset(id.clone()));
+                release.problem = Some(ScrapeFailure::CountersReset(id.clone()));
                 continue;
             }
             for (age, entry) in instance.window.last(intervals.min(LONG_WINDOW)).enumerate() {
-                answered += entry.answered;
+                succeeded += entry.succeeded;
                 failed += entry.failed;
                 release.seconds += entry.seconds;
                 release.window.add(entry);
@@ -79,9 +79,9 @@ impl Release {
             }
         }
 
-        release.is_silent |= failed > answered;
+        release.is_unresponsive |= failed > succeeded;
         release.is_unusable =
-            failed > answered || answered == 0 || 2 * with_workers > release.instances;
+            failed > succeeded || succeeded == 0 || 2 * with_workers > release.instances;
 
         // The problem names an instance that is unreadable now, if there is one. Errors are no
         // problem while most scrapes succeed and each instance can be read.
@@ -89,18 +89,18 @@ impl Release {
             Some((instance.is_unreadable(), id, instance.error.as_ref()?))
         });
         if let Some((_, id, error)) = errors.max_by_key(|(is_unreadable, ..)| *is_unreadable)
-            && (release.is_silent || answered == 0 && with_workers == 0)
+            && (release.is_unresponsive || succeeded == 0 && with_workers == 0)
         {
-            release.problem = Some(ScrapeProblem::Unreadable(id.clone(), error.to_string()));
+            release.problem = Some(ScrapeFailure::Unreadable(id.clone(), error.to_string()));
         }
 
-        for metric in Metric::LEVELS {
-            let instance_levels: Vec<_> = instances
+        for metric in Metric::GAUGES {
+            let instance_gauges: Vec<_> = instances
                 .clone()
-                .filter_map(|(_, instance)| levels(instance, metric, intervals))
+                .filter_map(|(_, instance)| gauges(instance, metric, intervals))
                 .collect();
-            if let Some(level) = median_level(&instance_levels) {
-                release.levels.insert(metric, level);
+            if let Some(gauge) = median_gauge(&instance_gauges) {
+                release.gauges.insert(metric, gauge);
             }
         }
         release
@@ -112,12 +112,12 @@ impl Release {
         let both = counters
             .get(&Metric::Compiler)
             .zip(counters.get(&Metric::Cpu));
-        both.is_some_and(|(compiler, cpu)| *compiler > COMPILER_PART_MAX * cpu)
+        both.is_some_and(|(compiler, cpu)| *compiler > COMPILER_FRACTION_MAX * cpu)
     }
 
     /// The reason to suspect this canary, if it does not answer its scrapes and its control does.
-    pub(crate) fn silence(&self, control: &Release) -> Option<NoData> {
-        if !self.is_silent || control.instances == 0 || control.is_silent {
+    pub(crate) fn unresponsive_reason(&self, control: &ReleaseMetrics) -> Option<NoData> {
+        if !self.is_unresponsive || control.instances == 0 || control.is_unresponsive {
             return None;
         }
 
@@ -125,7 +125,7 @@ impl Release {
     }
 
     /// Why the metrics of this canary and its control show no traffic.
-    pub(crate) fn gap(&self, control: &Release) -> MetricsGap {
+    pub(crate) fn gap(&self, control: &ReleaseMetrics) -> MetricsGap {
         match self.problem.as_ref().or(control.problem.as_ref()) {
             Some(problem) => MetricsGap::Scrape(problem.clone()),
             None if self.instances.min(control.instances) == 0 => MetricsGap::NotConfigured,
@@ -152,24 +152,24 @@ impl Usage {
 }
 
 /// The median of each of the three values. `None` without levels.
-fn median_level(levels: &[Level]) -> Option<Level> {
-    Some(Level {
-        first: median(levels.iter().map(|level| level.first))?,
-        recent: median(levels.iter().map(|level| level.recent))?,
-        now: median(levels.iter().map(|level| level.now))?,
+fn median_gauge(gauges: &[Gauge]) -> Option<Gauge> {
+    Some(Gauge {
+        first: median(gauges.iter().map(|gauge| gauge.first))?,
+        recent: median(gauges.iter().map(|gauge| gauge.recent))?,
+        now: median(gauges.iter().map(|gauge| gauge.now))?,
     })
 }
 
 /// The levels of a gauge of one instance. Each level is the lowest value in a minute, or in a fifth
 /// of the window if that is shorter. `None` if the window has too few values.
-fn levels(instance: &Scraped, metric: Metric, intervals: u32) -> Option<Level> {
+fn gauges(instance: &InstanceScrapes, metric: Metric, intervals: u32) -> Option<Gauge> {
     let entries = instance.window.last(intervals);
     let values: Vec<_> = entries
         .filter_map(|entry| entry.metrics.get(&metric).copied())
         .collect();
     let length = (values.len() / 5).clamp(1, MINUTE as usize);
     let lowest = |minute: &[f64]| minute.iter().copied().fold(f64::MAX, f64::min);
-    Some(Level {
+    Some(Gauge {
         first: values.windows(length).next_back().map(lowest)?,
         recent: values.windows(length).nth(length).map(lowest)?,
         now: values.windows(length).next().map(lowest)?,

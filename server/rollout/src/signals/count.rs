@@ -2,7 +2,7 @@
 //! step.
 
 use prost::Message;
-use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::rate::significantly_exceeds;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit};
 
@@ -13,7 +13,7 @@ use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::Phase;
 
 /// The totals of a method prove it worse if chance explains them less often than this.
-const CHANCE: f64 = 0.001;
+const ALPHA: f64 = 0.001;
 
 /// A method is rare if the canary has fewer calls of it than this in an average interval.
 const RARE_REQUESTS: f64 = 2.0;
@@ -43,8 +43,8 @@ pub(super) struct Totals {
 }
 
 impl Count {
-    pub(super) fn begin_step(&mut self) {
-        self.test.begin_step();
+    pub(super) fn start_step(&mut self) {
+        self.test.start_step();
         self.step = Totals::default();
     }
 
@@ -77,7 +77,7 @@ impl Count {
         let clock = context.clock;
         let step = context.step;
         let is_due = step.phase == Phase::Bake
-            && context.is_time_over()
+            && context.is_step_time_elapsed()
             && clock.counted % step.intervals < clock.added;
         let is_rare = self.step.canary.all.requests < RARE_REQUESTS * f64::from(clock.counted);
         is_due && is_rare && self.step.is_worse()
@@ -109,10 +109,10 @@ impl Totals {
     }
 
     /// Whether the canary is clearly beyond the threshold, even without its worst part.
-    pub(super) fn is_clearly_beyond(&self) -> bool {
+    pub(super) fn is_significantly_above_threshold(&self) -> bool {
         let rest = self.canary.without_worst();
         self.threshold()
-            .is_some_and(|rate| clearly_exceeds(rest.total, rate * rest.requests))
+            .is_some_and(|rate| significantly_exceeds(rest.total, rate * rest.requests))
     }
 
     /// Whether one look at these totals proves the canary worse, even without its worst part.
@@ -121,16 +121,16 @@ impl Totals {
         let control = self.control;
         self.threshold()
             .is_some_and(|highest| rest.mean() > Some(highest))
-            && rest.to_rate().chance_above(control.to_rate()) < CHANCE
+            && rest.to_rate().p_value_above(control.to_rate()) < ALPHA
     }
 
     /// Whether the canary is significantly worse than its control, and its rate's upper confidence
     /// bound is beyond the threshold.
-    pub(super) fn may_be_beyond(&self) -> bool {
+    pub(super) fn may_exceed_threshold(&self) -> bool {
         let canary = self.canary.without_outlier();
         self.threshold()
             .is_some_and(|highest| canary.upper_bound() > highest)
-            && canary.to_rate().chance_above(self.control.to_rate()) < CHANCE
+            && canary.to_rate().p_value_above(self.control.to_rate()) < ALPHA
     }
 
     pub(super) fn metric(&self, name: &str) -> Metric {

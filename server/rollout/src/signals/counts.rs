@@ -10,7 +10,7 @@
 
 mod bake;
 mod findings;
-pub(crate) mod quiet;
+pub(crate) mod low_traffic;
 
 use std::collections::BTreeMap;
 
@@ -23,13 +23,13 @@ use trimtab_load::window::Window;
 use self::bake::Bake;
 use super::count::{Count, Totals};
 use super::{Comparison, EVIDENCE_THRESHOLD};
-use crate::assessment::{Assessment, Classification, Context, with_one_point};
+use crate::assessment::{Assessment, Classification, Context, with_one_point_margin};
 use crate::finding::{Errors, Finding, NoData};
-use crate::interval::{Interval, Origin, faults_of};
+use crate::interval::{Interval, Origin, row_faults};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
-use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, is_set_of_users};
+use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, is_bucket_set};
 use crate::step::{DECAY, MINUTE, Phase};
 
 /// A checkpoint is stored often and must be small. So it keeps at most this many methods, and this
@@ -84,12 +84,12 @@ struct State {
 }
 
 impl Comparison for Counts {
-    fn begin_step(&mut self) {
+    fn start_step(&mut self) {
         let State { all, methods, bake } = &mut self.state;
         for count in methods.values_mut().chain([all]) {
-            count.begin_step();
+            count.start_step();
         }
-        bake.begin_step();
+        bake.start_step();
         self.last_minute.clear();
         self.statuses = Table::default();
         self.identities.clear();
@@ -98,7 +98,7 @@ impl Comparison for Counts {
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         if context.is_after_step_back() {
-            return Assessment::new(Classification::NotJudged, NoData::JustSteppedBack);
+            return Assessment::new(Classification::Skipped, NoData::JustSteppedBack);
         }
 
         let (evidence_before, _) = self.evidence(context);
@@ -110,13 +110,13 @@ impl Comparison for Counts {
         let (evidence, method) = self.evidence(context);
         let mut assessment = if evidence >= EVIDENCE_THRESHOLD {
             self.worse(method)
-        } else if let Some(rare_method) = self.worse_rare_method(context) {
+        } else if let Some(rare_method) = self.failing_rare_method(context) {
             self.worse(Some(rare_method))
         } else {
-            self.not_worse(context)
+            self.assess_not_worse(context)
         };
         assessment.evidence = evidence;
-        assessment.must_store = evidence > evidence_before.max(STORED_EVIDENCE_MIN);
+        assessment.needs_checkpoint = evidence > evidence_before.max(STORED_EVIDENCE_MIN);
         assessment
     }
 
@@ -164,7 +164,7 @@ impl Counts {
             let ready = &context.ready[side];
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
-            self.outliers[side].add(&faults, sample.unnamed_requests(), ready);
+            self.outliers[side].add(&faults, sample.unattributed_requests(), ready);
 
             // After its share has risen, the canary's faults are known at once, and its successful
             // streams only when they end. So calls count when they begin.
@@ -174,7 +174,7 @@ impl Counts {
         });
 
         let control = self.without_outlier(&faults.control);
-        let requests = self.expected_parts(
+        let requests = self.expected_split(
             context,
             interval,
             Sides::new(faults.canary.all.requests, control.requests),
@@ -192,14 +192,14 @@ impl Counts {
         match self.last_minute.newest_mut() {
             // While the service is silent, an interval is merged into the newest one. Otherwise
             // nearly empty intervals would push the faults out of the window.
-            Some(newest) if context.clock.silent > 0 => newest.merge(&totals),
+            Some(newest) if context.clock.idle_intervals > 0 => newest.merge(&totals),
             _ => drop(self.last_minute.push(totals)),
         }
 
         let canary = &interval.sides.canary;
         self.unreachable = self.unreachable.saturating_add(canary.load.unreachable);
         for (identity, load) in &canary.identities {
-            if self.identities.len() < PARTS_MAX || self.identities.contains_key(identity) {
+            if self.identities.len() < SEGMENTS_MAX || self.identities.contains_key(identity) {
                 *self.identities.entry(identity.clone()).or_default() +=
                     self.fault.rate(load).faults;
             }
@@ -210,19 +210,19 @@ impl Counts {
     /// set of its sticky users, would raise the tolerated rate and hide a bad canary.
     fn without_outlier(&mut self, control: &Breakdown) -> Tally {
         let mut recent = control.clone();
-        recent.parts.retain(|part, _| is_set_of_users(*part));
+        recent.segments.retain(|segment, _| is_bucket_set(*segment));
         recent.merge(&self.control_users, DECAY);
         self.control_users = recent;
 
         match self.control_users.outlier() {
             Some(users) => control.without(users),
-            None => control.all - self.outliers.control.part_of(control),
+            None => control.all - self.outliers.control.outlier_tally(control),
         }
     }
 
     /// In which proportion two equal releases would share the faults of an interval with these
     /// `requests`. Both numbers are 0 if the interval is no evidence.
-    fn expected_parts(
+    fn expected_split(
         &self,
         context: &Context<'_>,
         interval: &Interval,
@@ -241,8 +241,8 @@ impl Counts {
             .iter()
             .any(|side| interval.sides[*side].load.sticky_requests > 0);
         if interval.requests() < FEW_REQUESTS && !is_sticky && context.origin != Origin::Instances {
-            let share = context.step.part();
-            return Sides::new(share, 1.0 - share).map(|part| NOMINAL_REQUESTS * part);
+            let share = context.step.fraction();
+            return Sides::new(share, 1.0 - share).map(|fraction| NOMINAL_REQUESTS * fraction);
         }
         requests
     }
@@ -252,9 +252,9 @@ impl Counts {
 
         // Callers do not report the methods of each instance. So the faults of one instance can be
         // left out only together with their whole interval.
-        let is_skipped = interval.sides.canary.cold_failures > 0
-            || self.outliers.canary.standing_out().next().is_some();
-        let requests = self.expected_parts(
+        let is_skipped = interval.sides.canary.cold_start_failures > 0
+            || self.outliers.canary.candidates().next().is_some();
+        let requests = self.expected_split(
             context,
             interval,
             tables.map(|table| table.requests() as f64),
@@ -267,27 +267,27 @@ impl Counts {
         {
             // Each replica chooses which methods it counts, and can replace them. So more than
             // `METHODS_MAX` names can appear here.
-            let has_room = methods.len() < 5 * METHODS_MAX;
-            if !methods.contains_key(&**name) && has_room && !self.settings.ignores(name) {
-                methods.entry(name.to_string()).or_default().begin_step();
+            let has_capacity = methods.len() < 5 * METHODS_MAX;
+            if !methods.contains_key(&**name) && has_capacity && !self.settings.ignores(name) {
+                methods.entry(name.to_string()).or_default().start_step();
             }
         }
 
         for (name, count) in methods {
             let faults = tables.map(|table| {
                 let mut faults = Breakdown::default();
-                for row in table.of(name) {
-                    faults.count(row.set, faults_of(row, self.fault));
+                for row in table.rows_for(name) {
+                    faults.count(row.set, row_faults(row, self.fault));
                 }
                 faults
             });
 
-            let rows = tables.canary.of(name).iter();
+            let rows = tables.canary.rows_for(name).iter();
             for row in rows.filter(|row| self.fault.includes(row.status)) {
                 self.statuses.add(name, Row { set: None, ..*row });
             }
             if !is_skipped {
-                let threshold = with_one_point(self.settings.threshold);
+                let threshold = with_one_point_margin(self.settings.threshold);
                 count.add(threshold, faults.canary, faults.control.all, requests);
             }
         }
@@ -311,7 +311,7 @@ impl Counts {
         (strongest, strongest_method)
     }
 
-    fn worse_rare_method(&self, context: &Context<'_>) -> Option<&str> {
+    fn failing_rare_method(&self, context: &Context<'_>) -> Option<&str> {
         let mut methods = self.state.methods.iter();
         let (method, _) = methods.find(|(_, count)| count.is_rare_and_worse(context))?;
         Some(method)
@@ -337,7 +337,7 @@ impl Counts {
         }
 
         if self.fault != Fault::Failure {
-            assessment.add(Finding::CanIgnore {
+            assessment.add(Finding::SuggestIgnore {
                 signal: self.name,
                 detail: method.map(str::to_owned),
             });
@@ -345,11 +345,11 @@ impl Counts {
         assessment
     }
 
-    fn not_worse(&self, context: &Context<'_>) -> Assessment {
+    fn assess_not_worse(&self, context: &Context<'_>) -> Assessment {
         let step = &self.state.all.step;
         let mut assessment = if let Some(suspicion) = self.faulty_instance(context) {
             suspicion
-        } else if self.minute().is_clearly_beyond() {
+        } else if self.minute().is_significantly_above_threshold() {
             let classification = if context.step.phase > Phase::Bake
                 && self.last_minute.is_full()
                 && self.minute().is_worse()
@@ -359,17 +359,18 @@ impl Counts {
                 Classification::Inconclusive
             };
             return self.report(classification, self.main_method());
-        } else if let Some(missing) = self.missing_for_bake(context) {
+        } else if let Some(missing) = self.unmet_bake_requirement(context) {
             missing
         } else if step.canary.all.requests == 0.0 {
             let excluded = context.requests.canary;
             Assessment::new(
-                Classification::NotJudged,
+                Classification::Skipped,
                 NoData::NoCanaryRequests { excluded },
             )
-        } else if self.fault == Fault::Failure && (quiet::is_quiet(context) || step.excess() > 0.0)
+        } else if self.fault == Fault::Failure
+            && (low_traffic::is_low_traffic(context) || step.excess() > 0.0)
         {
-            Assessment::new(Classification::Passes, Errors::UpperBound(step.canary.all))
+            Assessment::new(Classification::Pass, Errors::UpperBound(step.canary.all))
         } else {
             Assessment::default()
         };
@@ -380,14 +381,14 @@ impl Counts {
             && let Some(outlier) = step.canary.outlier()
         {
             assessment.add(Errors::OutlierExcluded(outlier));
-        } else if metric.exceeds_threshold && assessment.classification == Classification::Passes {
+        } else if metric.exceeds_threshold && assessment.classification == Classification::Pass {
             let worst = step
                 .canary
                 .worst()
-                .filter(|part| step.canary.without(*part).mean() <= metric.threshold);
+                .filter(|segment| step.canary.without(*segment).mean() <= metric.threshold);
             assessment.add(worst.map_or(Errors::WithinNoise, Errors::WithinThresholdWithout));
         }
-        let cold = context.cold_failures;
+        let cold = context.cold_start_failures;
         if self.fault == Fault::Failure && cold > 0 {
             assessment.add(Errors::ColdStartsExcluded(cold));
         }
@@ -396,7 +397,7 @@ impl Counts {
         assessment
     }
 
-    fn missing_for_bake(&self, context: &Context<'_>) -> Option<Assessment> {
+    fn unmet_bake_requirement(&self, context: &Context<'_>) -> Option<Assessment> {
         let step = &self.state.all.step;
         if context.step.relies_on_baseline {
             bake::excess(self.fault, step)
@@ -406,10 +407,10 @@ impl Counts {
             Some(excess)
         } else if self.fault != Fault::Failure {
             None
-        } else if quiet::is_quiet(context) {
-            quiet::missing_requests(context, step)
+        } else if low_traffic::is_low_traffic(context) {
+            low_traffic::missing_requests(context, step)
         } else {
-            self.state.bake.missing_proof(step)
+            self.state.bake.insufficient_evidence(step)
         }
     }
 

@@ -15,15 +15,15 @@ use trimtab_registry::rollout::SAFE_SHARE_MAX;
 
 use self::tail::Tails;
 use super::Comparison;
-use super::means::Verdict;
-use super::series::{Compared, Measured, Observation, Rule, Scope, Series};
+use super::means::Assessor;
+use super::series::{MeanComparison, Measurements, Observation, Rule, Scope, Series};
 use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 use crate::sides::Sides;
 use crate::statistics::sign_test;
-use crate::statistics::tally::{Breakdown, Tally, instance_part};
+use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 use crate::step::{LONG_WINDOW, Phase};
 
 /// The least ratio of the threshold outside the bake. The releases are not comparable there: first
@@ -34,7 +34,7 @@ const RATIO_OUTSIDE_BAKE: f64 = 10.0;
 const RATIO_NEAR_BAKE: f64 = 2.0;
 
 /// An instance is proven slower than the others if the sign test gives less than this chance.
-const SLOW_INSTANCE_CHANCE: f64 = 1e-3;
+const SLOW_INSTANCE_ALPHA: f64 = 1e-3;
 
 /// Percentiles and single methods are noisier than the mean, so their ratio is higher by this.
 const DETAIL_FACTOR: f64 = 1.25;
@@ -49,7 +49,7 @@ pub(super) struct Latency {
     /// The milliseconds that the control's bodies have taken, by method.
     bodies: BTreeMap<Method, Tally>,
     step: StepWindows,
-    verdict: Verdict,
+    assessor: Assessor,
 }
 
 /// The latencies of the last minutes of this step, in milliseconds.
@@ -65,7 +65,7 @@ struct StepWindows {
 }
 
 impl Comparison for Latency {
-    fn begin_step(&mut self) {
+    fn start_step(&mut self) {
         self.step = StepWindows::new();
     }
 
@@ -82,21 +82,26 @@ impl Comparison for Latency {
         };
         detail.threshold.ratio *= DETAIL_FACTOR;
 
-        let Some(mut compared) = self.step.all.compare(context, &mean) else {
-            return self.judge_estimate(context, detail);
+        let Some(mut comparison) = self.step.all.compare(context, &mean) else {
+            return self.assess_estimate(context, detail);
         };
 
         let outlier = self.slow_instance(context);
-        self.leave_out_worst_instance(&mut compared, outlier.clone());
+        self.exclude_worst_instance(&mut comparison, outlier.clone());
         // Methods and percentiles are not known for each instance, so a slow instance cannot be
         // left out of them. While there is one, these details are at most inconclusive.
         detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
 
-        let mut comparisons = vec![compared];
+        let mut comparisons = vec![comparison];
         // The percentiles are of all calls. They cannot be compared if the plan ignores some
         // methods.
         if self.settings.ignored_methods.is_empty() {
-            let means = || self.step.all.kindest(context, &mean).values(0..u32::MAX);
+            let means = || {
+                self.step
+                    .all
+                    .most_favorable_view(context, &mean)
+                    .values(0..u32::MAX)
+            };
             comparisons.extend(self.step.tails.compare(context, &detail, means));
         }
 
@@ -118,12 +123,12 @@ impl Comparison for Latency {
         }));
 
         // The canary is cold if a value passes only because of the allowance for compiling.
-        let is_cold = comparisons.iter().any(|compared| {
-            compared.metric.canary() > compared.metric.threshold() - mean.allowance
-                && !compared.metric.exceeds_threshold
+        let is_cold = comparisons.iter().any(|comparison| {
+            comparison.metric.canary() > comparison.metric.threshold() - mean.allowance
+                && !comparison.metric.exceeds_threshold
         });
-        self.verdict
-            .judge(comparisons, is_cold.then_some(NoData::StillCompiling))
+        self.assessor
+            .assess(comparisons, is_cold.then_some(NoData::StillCompiling))
     }
 }
 
@@ -133,7 +138,7 @@ impl Latency {
             settings,
             bodies: BTreeMap::new(),
             step: StepWindows::new(),
-            verdict: Verdict::new(signal),
+            assessor: Assessor::new(signal),
         }
     }
 
@@ -149,19 +154,20 @@ impl Latency {
 
         let mut all = Observation::default();
         for name in names {
-            let has_room = self.bodies.len() < 5 * METHODS_MAX || self.bodies.contains_key(name);
-            if !has_room || self.settings.ignores(name) {
+            let has_capacity =
+                self.bodies.len() < 5 * METHODS_MAX || self.bodies.contains_key(name);
+            if !has_capacity || self.settings.ignores(name) {
                 continue;
             }
 
-            let control: Sums = tables.control.of(name).iter().filter(is_timed).sum();
+            let control: Sums = tables.control.rows_for(name).iter().filter(is_timed).sum();
             let body = self.bodies.entry(name.clone()).or_default();
             *body += Tally::new(control.body_micros as f64 / 1e3, control.requests as f64);
             let counts_body = body.mean().is_some_and(|mean| mean < BODY_MS_MAX);
 
             let latencies = tables.map(|table| {
                 let mut latencies = Breakdown::default();
-                for Row { set, sums, .. } in table.of(name).iter().filter(is_timed) {
+                for Row { set, sums, .. } in table.rows_for(name).iter().filter(is_timed) {
                     let micros =
                         sums.micros as f64 + f64::from(counts_body) * sums.body_micros as f64;
                     latencies.count(*set, Tally::new(micros / 1e3, sums.requests as f64));
@@ -198,7 +204,7 @@ impl Latency {
 
     /// One instance is not the release. So the mean is at most inconclusive if it would be within
     /// its threshold without the slowest instance.
-    fn leave_out_worst_instance(&self, mean: &mut Compared, outlier: Option<Caveat>) {
+    fn exclude_worst_instance(&self, mean: &mut MeanComparison, outlier: Option<Caveat>) {
         if mean.classification < Classification::Inconclusive {
             return;
         }
@@ -210,7 +216,7 @@ impl Latency {
 
         if !mean.rule.exceeds_threshold(without_worst) {
             mean.classification = Classification::Inconclusive;
-            mean.remark = Some(outlier.unwrap_or(Caveat::OnlySlowestInstance));
+            mean.caveat = Some(outlier.unwrap_or(Caveat::OnlySlowestInstance));
         }
     }
 
@@ -218,24 +224,28 @@ impl Latency {
     fn slow_instance(&self, context: &Context<'_>) -> Option<Caveat> {
         let window = &self.step.instances;
         // The instance takes the place of the canary, and the other instances that of the control.
-        let means = |latencies: &Breakdown, part| {
-            let instance = latencies.parts.get(&part)?.mean();
-            let others = latencies.without(part).mean();
+        let means = |latencies: &Breakdown, segment| {
+            let instance = latencies.segments.get(&segment)?.mean();
+            let others = latencies.without(segment).mean();
             Sides::new(instance, others).both()
         };
 
         let all: Breakdown = window.iter().sum();
-        let part = all.worst()?;
+        let segment = all.worst()?;
         let Sides {
             canary: slowest,
             control: others,
-        } = means(&all, part)?;
+        } = means(&all, segment)?;
 
-        let intervals =
-            || -> Vec<_> { window.iter().filter_map(|each| means(each, part)).collect() };
-        let is_proven = slowest > self.settings.threshold.above(others)
-            && sign_test::chance(&intervals()) < SLOW_INSTANCE_CHANCE;
-        if !is_proven {
+        let intervals = || -> Vec<_> {
+            window
+                .iter()
+                .filter_map(|each| means(each, segment))
+                .collect()
+        };
+        let is_significant = slowest > self.settings.threshold.above(others)
+            && sign_test::p_value(&intervals()) < SLOW_INSTANCE_ALPHA;
+        if !is_significant {
             return None;
         }
 
@@ -244,17 +254,17 @@ impl Latency {
             .canary
             .iter()
             .map(|instance| instance.id())
-            .find(|id| instance_part(id) == part)?;
+            .find(|id| instance_segment(id) == segment)?;
         Some(Caveat::SlowInstance {
             instance: id.clone(),
-            own_ms: slowest,
+            instance_ms: slowest,
             others_ms: others,
         })
     }
 
     /// Without latencies, the calls in flight give an estimate by Little's law. One open stream can
     /// raise it far, so it never rolls a release back.
-    fn judge_estimate(&mut self, context: &Context<'_>, detail: Rule) -> Assessment {
+    fn assess_estimate(&mut self, context: &Context<'_>, detail: Rule) -> Assessment {
         let rule = Rule {
             name: "estimated mean".to_owned(),
             quantity: Quantity::EstimatedLatency,
@@ -263,11 +273,12 @@ impl Latency {
         };
         let estimate = self.step.estimate.compare(context, &rule);
 
-        let obstacle = match context.origin {
+        let blocker = match context.origin {
             Origin::Callers => estimate.is_some().then_some(NoData::NoLatencyReports),
             _ => Some(NoData::NoLatencySeries),
         };
-        self.verdict.judge(estimate.into_iter().collect(), obstacle)
+        self.assessor
+            .assess(estimate.into_iter().collect(), blocker)
     }
 }
 
@@ -295,7 +306,7 @@ impl StepWindows {
                     load.successes() as f64,
                 );
                 instances.all += latency;
-                instances.parts.insert(instance_part(id), latency);
+                instances.segments.insert(instance_segment(id), latency);
             }
         }
         self.instances.push(instances);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use trimtab_load::methods::METHODS_MAX;
 
 use super::Comparison;
-use super::series::{Compared, Rule, Scope, Series};
+use super::series::{MeanComparison, Rule, Scope, Series};
 use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::{Finding, Mean, NoData};
 use crate::interval::Interval;
@@ -16,14 +16,15 @@ use crate::statistics::tally::Breakdown;
 use crate::step::Phase;
 
 /// The most methods that a verdict names.
-const METHODS_SHOWN: usize = 3;
+const LISTED_METHODS_MAX: usize = 3;
 
 /// The source of a signal: its means in one interval, or the reason why it cannot be judged.
-pub(crate) type Observe = fn(&Context<'_>, &Interval, &Settings) -> Result<Vec<Observed>, NoData>;
+pub(crate) type ObserveFn =
+    fn(&Context<'_>, &Interval, &Settings) -> Result<Vec<MeanSample>, NoData>;
 
 /// When a signal counts.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Decides {
+pub(crate) enum Schedule {
     Always,
     /// The signal is judged only at the end of the bake. With a small share, the idle work of a
     /// process makes each call look costly. And a young process needs some minutes to fill its
@@ -32,51 +33,51 @@ pub(crate) enum Decides {
 }
 
 /// One mean in one interval.
-pub(crate) struct Observed {
+pub(crate) struct MeanSample {
     pub(super) rule: Rule,
     pub(super) sides: Sides<Breakdown>,
 }
 
 #[derive(Debug)]
 pub(super) struct Means {
-    observe: Observe,
-    decides: Decides,
+    observe: ObserveFn,
+    schedule: Schedule,
     settings: Settings,
     series: BTreeMap<String, (Rule, Series)>,
-    verdict: Verdict,
+    assessor: Assessor,
 }
 
 /// Turns the results of several means into the answer of their signal.
 #[derive(Debug)]
-pub(super) struct Verdict {
+pub(super) struct Assessor {
     signal: &'static str,
 }
 
 impl Means {
     pub(super) fn new(
         signal: &'static str,
-        (observe, decides): (Observe, Decides),
+        (observe, schedule): (ObserveFn, Schedule),
         settings: Settings,
     ) -> Self {
         Self {
             observe,
-            decides,
+            schedule,
             settings,
             series: BTreeMap::new(),
-            verdict: Verdict::new(signal),
+            assessor: Assessor::new(signal),
         }
     }
 }
 
 impl Comparison for Means {
-    fn begin_step(&mut self) {
+    fn start_step(&mut self) {
         self.series.clear();
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         let observed = (self.observe)(context, interval, &self.settings);
-        let obstacle = observed.as_ref().err().cloned();
-        for Observed { rule, sides } in observed.into_iter().flatten() {
+        let blocker = observed.as_ref().err().cloned();
+        for MeanSample { rule, sides } in observed.into_iter().flatten() {
             if self.series.len() < 5 * METHODS_MAX || self.series.contains_key(&rule.name) {
                 let entry = self.series.entry(rule.name.clone());
                 let (known, series) = entry.or_insert_with(|| (rule.clone(), Series::default()));
@@ -85,13 +86,13 @@ impl Comparison for Means {
             }
         }
 
-        let is_due = context.step.phase == Phase::Bake && context.is_time_over();
-        let obstacle = obstacle.or_else(|| {
-            let is_early = self.decides == Decides::AtEndOfBake && !is_due;
-            is_early.then_some(NoData::BakeNotOver)
+        let is_due = context.step.phase == Phase::Bake && context.is_step_time_elapsed();
+        let blocker = blocker.or_else(|| {
+            let is_early = self.schedule == Schedule::AtEndOfBake && !is_due;
+            is_early.then_some(NoData::BakeInProgress)
         });
 
-        let compared = match obstacle {
+        let comparison = match blocker {
             Some(_) => Vec::new(),
             None => self
                 .series
@@ -99,36 +100,38 @@ impl Comparison for Means {
                 .filter_map(|(rule, series)| series.compare(context, rule))
                 .collect(),
         };
-        self.verdict.judge(compared, obstacle)
+        self.assessor.assess(comparison, blocker)
     }
 }
 
-impl Verdict {
+impl Assessor {
     pub(super) fn new(signal: &'static str) -> Self {
         Self { signal }
     }
 
-    /// Returns the answer of the signal, which follows from its most urgent comparison. `obstacle`
+    /// Returns the answer of the signal, which follows from its most urgent comparison. `blocker`
     /// is the reason why the signal is not judged, if there is one. A comparison that objects to
     /// the step takes precedence over the obstacle.
-    pub(super) fn judge(
+    pub(super) fn assess(
         &self,
-        mut comparisons: Vec<Compared>,
-        obstacle: Option<NoData>,
+        mut comparisons: Vec<MeanComparison>,
+        blocker: Option<NoData>,
     ) -> Assessment {
-        comparisons.sort_by_key(|compared| Reverse(compared.classification));
-        let obstacle = obstacle.or_else(|| {
-            (!comparisons.iter().any(|compared| compared.has_enough))
-                .then_some(NoData::TooFewIntervals)
+        comparisons.sort_by_key(|comparison| Reverse(comparison.classification));
+        let blocker = blocker.or_else(|| {
+            (!comparisons
+                .iter()
+                .any(|comparison| comparison.has_enough_data))
+            .then_some(NoData::TooFewIntervals)
         });
 
-        let mut assessment = match (comparisons.first(), obstacle) {
-            (Some(first), ..) if first.classification > Classification::NotJudged => {
+        let mut assessment = match (comparisons.first(), blocker) {
+            (Some(first), ..) if first.classification > Classification::Skipped => {
                 self.report(first)
             }
-            (_, Some(obstacle)) => Assessment::new(Classification::NotJudged, obstacle),
+            (_, Some(blocker)) => Assessment::new(Classification::Skipped, blocker),
             (first, None) => Assessment {
-                classification: first.map_or(Classification::Passes, |first| first.classification),
+                classification: first.map_or(Classification::Pass, |first| first.classification),
                 ..Assessment::default()
             },
         };
@@ -138,60 +141,72 @@ impl Verdict {
         let (methods, others): (Vec<_>, Vec<_>) = comparisons
             .iter()
             .partition(|each| each.rule.scope == Scope::Method);
-        if assessment.classification <= Classification::NotJudged {
-            for compared in &others {
-                if let Some(remark) = explain_remark(compared) {
-                    assessment.add(remark);
+        if assessment.classification <= Classification::Skipped {
+            for comparison in &others {
+                if let Some(caveat) = caveat_finding(comparison) {
+                    assessment.add(caveat);
                 }
             }
         }
-        if assessment.classification == Classification::Passes {
+        if assessment.classification == Classification::Pass {
             assessment.findings.extend(rare_methods(&methods));
         }
 
-        let shown = comparisons.iter().enumerate().filter(|(index, compared)| {
-            compared.rule.scope != Scope::Method
-                || compared.classification > Classification::NotJudged && *index < METHODS_SHOWN
-        });
-        assessment.metrics = shown.map(|(_, compared)| compared.metric.clone()).collect();
+        let listed = comparisons
+            .iter()
+            .enumerate()
+            .filter(|(index, comparison)| {
+                comparison.rule.scope != Scope::Method
+                    || comparison.classification > Classification::Skipped
+                        && *index < LISTED_METHODS_MAX
+            });
+        assessment.metrics = listed
+            .map(|(_, comparison)| comparison.metric.clone())
+            .collect();
         assessment
     }
 
-    fn report(&self, compared: &Compared) -> Assessment {
-        let Compared { rule, metric, .. } = compared;
-        let beyond = Mean::Beyond(rule.quantity.clone(), metric.clone());
-        let mut assessment = Assessment::new(compared.classification, beyond);
+    fn report(&self, comparison: &MeanComparison) -> Assessment {
+        let MeanComparison { rule, metric, .. } = comparison;
+        let beyond = Mean::ExceedsThreshold(rule.quantity.clone(), metric.clone());
+        let mut assessment = Assessment::new(comparison.classification, beyond);
 
         let signal = self.signal;
-        assessment.add(match &compared.remark {
+        assessment.add(match &comparison.caveat {
             Some(caveat) => Mean::Caveat(caveat.clone()).into(),
-            None if compared.classification < Classification::WorseMean => Finding::NotSignificant,
-            None if rule.scope == Scope::Method => Finding::CanIgnore {
+            None if comparison.classification < Classification::WorseMean => {
+                Finding::NotSignificant
+            }
+            None if rule.scope == Scope::Method => Finding::SuggestIgnore {
                 signal,
                 detail: Some(rule.name.clone()),
             },
-            None => Finding::CanRaiseThreshold { signal },
+            None => Finding::SuggestHigherThreshold { signal },
         });
         assessment
     }
 }
 
 /// The caveat on a mean that doesn't stop the step, if there is one.
-fn explain_remark(compared: &Compared) -> Option<Mean> {
-    let caveat = compared.remark.clone()?;
-    let quantity = compared.rule.quantity.clone();
-    Some(if compared.classification == Classification::NotJudged {
+fn caveat_finding(comparison: &MeanComparison) -> Option<Mean> {
+    let caveat = comparison.caveat.clone()?;
+    let quantity = comparison.rule.quantity.clone();
+    Some(if comparison.classification == Classification::Skipped {
         Mean::Skipped(quantity, caveat)
-    } else if compared.metric.exceeds_threshold {
-        Mean::Excused(quantity, caveat)
+    } else if comparison.metric.exceeds_threshold {
+        Mean::Tolerated(quantity, caveat)
     } else {
-        Mean::Passes(quantity, caveat)
+        Mean::Pass(quantity, caveat)
     })
 }
 
 /// The methods that had too few requests to compare.
-fn rare_methods(methods: &[&Compared]) -> Option<Finding> {
-    let rare = methods.iter().filter(|compared| !compared.has_enough);
-    let names: Vec<_> = rare.map(|compared| compared.rule.name.clone()).collect();
+fn rare_methods(methods: &[&MeanComparison]) -> Option<Finding> {
+    let rare = methods
+        .iter()
+        .filter(|comparison| !comparison.has_enough_data);
+    let names: Vec<_> = rare
+        .map(|comparison| comparison.rule.name.clone())
+        .collect();
     (!names.is_empty()).then(|| Mean::RareMethods(names).into())
 }

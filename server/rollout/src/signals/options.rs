@@ -97,11 +97,11 @@ pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
         compares: signal.compares.to_owned(),
         threshold: signal.describe_threshold(&signal.settings(plan)),
     };
-    signals_of(plan).map(rule).collect()
+    signals_for(plan).map(rule).collect()
 }
 
 /// The signals in the verdict of a plan.
-pub(crate) fn signals_of(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
+pub(crate) fn signals_for(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
     let has_counters = !plan.counters.is_empty();
     let has_queries = !plan.queries.is_empty();
     SIGNALS.iter().filter(move |signal| match signal.name {
@@ -112,7 +112,7 @@ pub(crate) fn signals_of(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
 }
 
 /// What a plan says about the signal with this name.
-pub(crate) fn settings_of(plan: &Plan, name: &str) -> Settings {
+pub(crate) fn settings_for(plan: &Plan, name: &str) -> Settings {
     let signal = SIGNALS.iter().find(|signal| signal.name == name);
     signal.unwrap_or(&SIGNALS[0]).settings(plan)
 }

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use trimtab_proto::v1::MetricUnit;
 
 use super::Comparison;
-use super::means::{Decides, Means, Observed};
+use super::means::{MeanSample, Means, Schedule};
 use super::series::Rule;
 use crate::assessment::{Assessment, Classification, Context};
-use crate::finding::{NoData, Quantity, QueryProblem};
+use crate::finding::{NoData, Quantity, QueryError};
 use crate::interval::Interval;
 use crate::settings::Settings;
 use crate::statistics::tally::Tally;
@@ -34,19 +34,19 @@ struct Windows {
     /// that case.
     can_be_worse: bool,
     /// The problem of the last window, if it had no values.
-    problem: Option<QueryProblem>,
+    problem: Option<QueryError>,
 }
 
 impl Queries {
     pub(super) fn new(signal: &'static str, settings: Settings) -> Self {
         Self {
-            means: Means::new(signal, (observe, Decides::AtEndOfBake), settings),
+            means: Means::new(signal, (observe, Schedule::AtEndOfBake), settings),
             windows: BTreeMap::new(),
         }
     }
 
     /// Why a query keeps the step from passing.
-    fn obstacle(&self, context: &Context<'_>, name: &str) -> Option<QueryProblem> {
+    fn blocker(&self, context: &Context<'_>, name: &str) -> Option<QueryError> {
         let Windows {
             count,
             can_be_worse,
@@ -55,42 +55,42 @@ impl Queries {
 
         let is_bake = context.step.phase == Phase::Bake;
         match problem {
-            Some(QueryProblem::Undefined | QueryProblem::Failed(_)) => problem,
+            Some(QueryError::Undefined | QueryError::Failed(_)) => problem,
             Some(_) if is_bake => problem,
-            _ if is_bake && context.is_time_over() && count < OBSERVATIONS_MIN => {
-                Some(QueryProblem::TooFewWindows(count))
+            _ if is_bake && context.is_step_time_elapsed() && count < OBSERVATIONS_MIN => {
+                Some(QueryError::TooFewWindows(count))
             }
-            _ if is_bake && count > 0 && !can_be_worse => Some(QueryProblem::CannotFall),
+            _ if is_bake && count > 0 && !can_be_worse => Some(QueryError::CannotFall),
             _ => None,
         }
     }
 }
 
 impl Comparison for Queries {
-    fn begin_step(&mut self) {
-        self.means.begin_step();
+    fn start_step(&mut self) {
+        self.means.start_step();
         self.windows.clear();
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
-        for answer in &interval.answers {
-            let windows = self.windows.entry(answer.name.clone()).or_default();
-            windows.count += usize::from(answer.values.is_ok());
-            windows.can_be_worse |= answer
+        for result in &interval.query_results {
+            let windows = self.windows.entry(result.name.clone()).or_default();
+            windows.count += usize::from(result.values.is_ok());
+            windows.can_be_worse |= result
                 .values
                 .as_ref()
-                .is_ok_and(|values| !answer.must_not_fall || values.control > 0.0);
-            windows.problem = answer.values.as_ref().err().cloned();
+                .is_ok_and(|values| !result.must_not_fall || values.control > 0.0);
+            windows.problem = result.values.as_ref().err().cloned();
         }
 
         let mut assessment = self.means.add(context, interval);
         let mut names = context.rollout.plan.queries.iter();
-        let obstacle = names.find_map(|name| Some((name, self.obstacle(context, name)?)));
-        if let Some((name, obstacle)) = obstacle
+        let blocker = names.find_map(|name| Some((name, self.blocker(context, name)?)));
+        if let Some((name, blocker)) = blocker
             && assessment.classification < Classification::WorseMean
         {
             assessment.classification = Classification::Inconclusive;
-            assessment.findings = vec![NoData::Query(name.clone(), obstacle).into()];
+            assessment.findings = vec![NoData::Query(name.clone(), blocker).into()];
         }
         assessment
     }
@@ -100,17 +100,17 @@ fn observe(
     _: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
-) -> Result<Vec<Observed>, NoData> {
-    let observed = interval.answers.iter().filter_map(|answer| {
-        let name = &answer.name;
-        let values = answer.values.as_ref().ok()?;
+) -> Result<Vec<MeanSample>, NoData> {
+    let observed = interval.query_results.iter().filter_map(|result| {
+        let name = &result.name;
+        let values = result.values.as_ref().ok()?;
         let quantity = Quantity::Query(name.clone());
         let rule = Rule {
-            must_not_fall: answer.must_not_fall,
+            must_not_fall: result.must_not_fall,
             ..Rule::new(name, quantity, MetricUnit::Unspecified, settings.threshold)
         };
         let sides = values.map(|value| Tally::new(value, 1.0).into());
-        Some(Observed { rule, sides })
+        Some(MeanSample { rule, sides })
     });
     Ok(observed.collect())
 }

@@ -8,12 +8,12 @@ use trimtab_load::scrape::series::Selector;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
 
-use super::means::Observed;
+use super::means::MeanSample;
 use super::series::{Rule, Scope};
 use crate::assessment::{Classification, Context};
 use crate::finding::{Caveat, NoData, Quantity};
 use crate::interval::Interval;
-use crate::metrics::release::Release;
+use crate::metrics::release::ReleaseMetrics;
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::Tally;
@@ -23,42 +23,42 @@ use crate::statistics::tally::Tally;
 const LOAD_FACTOR: f64 = 1.5;
 
 /// The levels that are checked for a leak.
-const LEVELS: [LevelCheck; 3] = [
-    LevelCheck {
+const GAUGES: [GaugeCheck; 3] = [
+    GaugeCheck {
         metric: Metric::Files,
         unit: MetricUnit::Count,
         ratio_factor: 1.0,
-        rise_min: 20.0,
+        increase_min: 20.0,
     },
-    LevelCheck {
+    GaugeCheck {
         metric: Metric::Threads,
         unit: MetricUnit::Count,
         ratio_factor: 1.0,
-        rise_min: 20.0,
+        increase_min: 20.0,
     },
-    LevelCheck {
+    GaugeCheck {
         metric: Metric::Memory,
         unit: MetricUnit::Bytes,
         ratio_factor: 4.0 / 3.0,
-        rise_min: 20e6,
+        increase_min: 20e6,
     },
 ];
 
 /// The margin of the threshold for the rate of failed outgoing calls: one percentage point.
-const FAILED_MARGIN: f64 = 0.01;
+const ERROR_RATE_MARGIN: f64 = 0.01;
 
 /// How one level is checked for a leak.
-struct LevelCheck {
+struct GaugeCheck {
     metric: Metric,
     unit: MetricUnit,
     /// The factor on the ratio of the plan's threshold.
     ratio_factor: f64,
     /// The least rise that can be a leak. The rise must also be a tenth of the control's level.
-    rise_min: f64,
+    increase_min: f64,
 }
 
 /// The observed means, or the reason why there are none.
-type Observations = Result<Vec<Observed>, NoData>;
+type Observations = Result<Vec<MeanSample>, NoData>;
 
 pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
@@ -78,7 +78,7 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
         settings.threshold,
     );
     if releases.canary.is_compiling() {
-        rule.caveat = Some((Classification::NotJudged, Caveat::Compiling));
+        rule.caveat = Some((Classification::Skipped, Caveat::Compiling));
     }
 
     Ok(vec![observe(rule, releases, |release| {
@@ -107,7 +107,7 @@ pub(super) fn outgoing_requests(
     Ok(observed)
 }
 
-fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<Observed> {
+fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<MeanSample> {
     let outgoing = &interval.outgoing;
     let services: BTreeSet<_> = outgoing
         .canary
@@ -118,7 +118,7 @@ fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<
     let observed = services.into_iter().flat_map(|service| {
         let requests = |side| outgoing[side].get(service).copied().unwrap_or_default();
         let noun = format!("calls to {service}");
-        let for_each_request = |side| {
+        let per_request_tally = |side| {
             Tally::new(
                 requests(side).requests as f64,
                 interval.sides[side].load.requests as f64,
@@ -129,9 +129,9 @@ fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<
         [
             detail(
                 per_request_rule(&noun, threshold),
-                Sides::from_fn(for_each_request),
+                Sides::from_fn(per_request_tally),
             ),
-            detail(failed_rule(&noun, threshold), Sides::from_fn(failed)),
+            detail(error_rate_rule(&noun, threshold), Sides::from_fn(failed)),
         ]
     });
     observed.collect()
@@ -146,7 +146,7 @@ fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Obse
         let noun = Metric::Outgoing(peer).noun();
         observed.push(per_request(noun, outgoing, releases, settings.threshold));
 
-        let rule = failed_rule(noun, settings.threshold);
+        let rule = error_rate_rule(noun, settings.threshold);
         observed.push(observe(rule, releases, |release| {
             Tally::new(
                 release.latest.count(Metric::Failed(peer)),
@@ -162,30 +162,30 @@ fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Obse
 /// that has filled passes.
 pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
-    let observed = LEVELS.into_iter().filter_map(|check| {
+    let observed = GAUGES.into_iter().filter_map(|check| {
         let metric = check.metric;
-        let levels = releases.map(|release| release.levels.get(&metric)).both()?;
+        let gauges = releases.map(|release| release.gauges.get(&metric)).both()?;
         let threshold = Threshold::new(
             check.ratio_factor * settings.threshold.ratio,
             settings.threshold.margin,
         );
         let noun = metric.noun();
-        let rise = check.rise_min.max(levels.control.now / 10.0);
-        let mut rule = Rule::new(noun, Quantity::Level(noun), check.unit, threshold);
+        let increase = check.increase_min.max(gauges.control.now / 10.0);
+        let mut rule = Rule::new(noun, Quantity::Gauge(noun), check.unit, threshold);
         rule.ages = 1;
 
-        let level = levels.canary;
-        if level.now - level.first <= rise {
-            rule.caveat = Some((Classification::Passes, Caveat::NotRising));
-        } else if level.now - level.recent <= rise / 4.0 {
+        let gauge = gauges.canary;
+        if gauge.now - gauge.first <= increase {
+            rule.caveat = Some((Classification::Pass, Caveat::NotRising));
+        } else if gauge.now - gauge.recent <= increase / 4.0 {
             rule.caveat = Some((Classification::Inconclusive, Caveat::MayHaveLeveledOff));
         }
 
-        let sides = levels.map(|level| Tally::new(level.now, 1.0).into());
-        Some(Observed { rule, sides })
+        let sides = gauges.map(|gauge| Tally::new(gauge.now, 1.0).into());
+        Some(MeanSample { rule, sides })
     });
 
-    require_any(observed.collect(), NoData::NoLevelSeries)
+    require_any(observed.collect(), NoData::NoGaugeSeries)
 }
 
 pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
@@ -208,14 +208,14 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
             } if !counter.must_not_fall => Caveat::CounterOnlyInControl,
             _ => return observed,
         };
-        observed.rule.caveat = Some((Classification::NotJudged, missing));
+        observed.rule.caveat = Some((Classification::Skipped, missing));
         observed
     });
     Ok(observed.collect())
 }
 
 /// The metrics of both releases, or the reason why they cannot be compared.
-fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a Release>, NoData> {
+fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a ReleaseMetrics>, NoData> {
     let releases = context.metrics.as_ref();
     let mut unusable = Side::BOTH
         .into_iter()
@@ -237,7 +237,7 @@ fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a Release>, NoData> 
     Err(reason)
 }
 
-fn has_series(releases: Sides<&Release>, metric: Metric) -> bool {
+fn has_series(releases: Sides<&ReleaseMetrics>, metric: Metric) -> bool {
     releases
         .map(|release| release.window.counters.get(&metric))
         .both()
@@ -247,9 +247,9 @@ fn has_series(releases: Sides<&Release>, metric: Metric) -> bool {
 fn per_request(
     name: &str,
     metric: Metric,
-    releases: Sides<&Release>,
+    releases: Sides<&ReleaseMetrics>,
     threshold: Threshold,
-) -> Observed {
+) -> MeanSample {
     observe(per_request_rule(name, threshold), releases, |release| {
         Tally::new(release.latest.count(metric), release.latest.requests)
     })
@@ -264,9 +264,9 @@ fn per_request_rule(name: &str, threshold: Threshold) -> Rule {
     )
 }
 
-fn failed_rule(noun: &str, threshold: Threshold) -> Rule {
+fn error_rate_rule(noun: &str, threshold: Threshold) -> Rule {
     let name = format!("failed {noun}");
-    let threshold = Threshold::new(threshold.ratio, FAILED_MARGIN);
+    let threshold = Threshold::new(threshold.ratio, ERROR_RATE_MARGIN);
     Rule::new(
         &name,
         Quantity::ErrorRate(noun.to_owned()),
@@ -275,21 +275,25 @@ fn failed_rule(noun: &str, threshold: Threshold) -> Rule {
     )
 }
 
-fn observe(rule: Rule, releases: Sides<&Release>, tally: impl Fn(&Release) -> Tally) -> Observed {
+fn observe(
+    rule: Rule,
+    releases: Sides<&ReleaseMetrics>,
+    tally: impl Fn(&ReleaseMetrics) -> Tally,
+) -> MeanSample {
     detail(rule, releases.map(tally))
 }
 
 /// Observes a mean as a detail, which needs stronger proof. A few events can decide such a mean,
 /// just as a few calls can decide the mean of one method.
-fn detail(rule: Rule, tallies: Sides<Tally>) -> Observed {
+fn detail(rule: Rule, tallies: Sides<Tally>) -> MeanSample {
     let scope = Scope::Detail;
     let sides = tallies.map(Into::into);
     let rule = Rule { scope, ..rule };
-    Observed { rule, sides }
+    MeanSample { rule, sides }
 }
 
 /// Fails with the reason `otherwise` if nothing was observed.
-fn require_any(observed: Vec<Observed>, otherwise: NoData) -> Observations {
+fn require_any(observed: Vec<MeanSample>, otherwise: NoData) -> Observations {
     if observed.is_empty() {
         Err(otherwise)
     } else {

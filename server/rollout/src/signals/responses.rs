@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use trimtab_load::methods::METHODS_MAX;
-use trimtab_load::samples::{Sampled, Samples};
+use trimtab_load::samples::{SampleKey, Samples};
 use trimtab_load::table::{Row, Sums};
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::requests::Status;
@@ -18,13 +18,13 @@ use trimtab_proto::requests::method::OTHER;
 
 use super::count::Count;
 use super::{Comparison, EVIDENCE_THRESHOLD};
-use crate::assessment::{Assessment, Classification, Context, ControlLoss};
+use crate::assessment::{Assessment, Classification, Context, ControlFeatureLoss};
 use crate::finding::Control;
 use crate::interval::{Interval, Sample};
 use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
-use crate::statistics::tally::{Breakdown, Tally, instance_part};
+use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 use crate::step::{MINUTE, Phase};
 
 /// The most pairs of a method and a status, and the most traits of each, that are compared.
@@ -43,13 +43,13 @@ const STORED_EVIDENCE_MIN: f64 = 0.5;
 
 /// The control has lost a trait if it lacks it so much more often than the canary. The margin is
 /// wide, because a healthy control may lack a usual trait that the canary always sends.
-const LOST_BY_CONTROL: Threshold = Threshold::new(1.5, 0.25);
+const CONTROL_MISSING_THRESHOLD: Threshold = Threshold::new(1.5, 0.25);
 
 /// A rarely used method can lack an optional feature in fewer samples than this by accident.
 const MISSING_MIN: f64 = 4.0;
 
 /// A sum that is multiplied by this in each interval remembers about a minute.
-const RECENT: f64 = 1.0 - 1.0 / MINUTE as f64;
+const RECENT_DECAY: f64 = 1.0 - 1.0 / MINUTE as f64;
 
 #[derive(Debug)]
 pub(super) struct Responses {
@@ -69,14 +69,14 @@ struct Kind {
     pending: Sides<Samples>,
     /// The count of a header that no sample has lacked. When a sample first lacks a header, the
     /// count of that header begins as a copy of this one, and so includes the earlier samples.
-    never_lost: Count,
-    /// The same as `never_lost`, for the fields of a body.
-    never_lost_field: Count,
+    never_missing: Count,
+    /// The same as `never_missing`, for the fields of a body.
+    never_missing_field: Count,
     features: BTreeMap<String, Count>,
     /// The recent samples that lack each trait.
     recent: BTreeMap<String, Sides<Tally>>,
     /// The recent part of this method in the control's calls.
-    part_of_requests: Tally,
+    traffic_fraction: Tally,
 }
 
 /// What was seen of the canary in this step.
@@ -90,7 +90,7 @@ struct StepTotals {
     with_fields: u64,
     /// An estimate of the canary's calls whose response lacked a trait.
     #[prost(message, required, tag = "3")]
-    wrong: Tally,
+    bad_responses: Tally,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -103,7 +103,7 @@ struct State {
     /// control before it has samples. All are stored, because their sum decides. A healthy control
     /// has none.
     #[prost(message, repeated, tag = "3")]
-    lost_by_control: Vec<MissingFeature>,
+    missing_in_control: Vec<MissingFeature>,
 }
 
 /// A trait that the control has lost in one kind of response, and that the canary still has.
@@ -121,7 +121,7 @@ struct MissingFeature {
     #[prost(message, required, tag = "5")]
     control: Tally,
     #[prost(message, required, tag = "6")]
-    part_of_requests: Tally,
+    traffic_fraction: Tally,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -146,13 +146,13 @@ struct Feature<'a> {
 }
 
 impl Comparison for Responses {
-    fn begin_step(&mut self) {
+    fn start_step(&mut self) {
         for kind in self.kinds.values_mut() {
             for count in kind.features.values_mut() {
-                count.begin_step();
+                count.start_step();
             }
-            kind.never_lost.begin_step();
-            kind.never_lost_field.begin_step();
+            kind.never_missing.start_step();
+            kind.never_missing_field.start_step();
             kind.pending = Sides::default();
         }
         self.step = StepTotals::default();
@@ -165,25 +165,26 @@ impl Comparison for Responses {
 
         let evidence = self.evidence(context);
         let ranked = self.ranked();
-        let find = |holds: &dyn Fn(&Count) -> bool| ranked.iter().find(|each| holds(each.count));
+        let find =
+            |predicate: &dyn Fn(&Count) -> bool| ranked.iter().find(|each| predicate(each.count));
         let worse = match ranked.first() {
             Some(first) if evidence >= EVIDENCE_THRESHOLD => Some(first),
             _ => find(&|count| count.is_rare_and_worse(context)),
         };
         let assessment = if let Some(worse) = worse {
-            self.report_loss(Classification::WorseCount, *worse)
+            self.report_missing_feature(Classification::WorseCount, *worse)
         } else if let Some(suspicion) = self.faulty_instance() {
             suspicion
-        } else if let Some(unclear) = find(&|count| may_be_lost(context, count)) {
-            self.report_loss(Classification::Inconclusive, *unclear)
+        } else if let Some(inconclusive) = find(&|count| may_be_missing(context, count)) {
+            self.report_missing_feature(Classification::Inconclusive, *inconclusive)
         } else {
             self.report_samples()
         };
 
         Assessment {
             evidence,
-            must_store: evidence > evidence_before.max(STORED_EVIDENCE_MIN),
-            wrong_responses: self.step.wrong.mean().unwrap_or(0.0),
+            needs_checkpoint: evidence > evidence_before.max(STORED_EVIDENCE_MIN),
+            bad_response_rate: self.step.bad_responses.mean().unwrap_or(0.0),
             control_loss: self.control_loss(),
             ..assessment
         }
@@ -203,7 +204,7 @@ impl Comparison for Responses {
         let state = State {
             step: self.step.clone(),
             features: features.collect(),
-            lost_by_control: self.lost_by_control().collect(),
+            missing_in_control: self.missing_in_control().collect(),
         };
         state.encode_to_vec()
     }
@@ -219,15 +220,20 @@ impl Responses {
             let kind = kinds.entry(key).or_insert_with(Kind::new);
             kind.features.insert(stored.name, stored.count);
         }
-        for lost in state.lost_by_control {
-            let key = (lost.method, Status::from_number(lost.status));
+        for lost_feature in state.missing_in_control {
+            let key = (
+                lost_feature.method,
+                Status::from_number(lost_feature.status),
+            );
             let kind = kinds.entry(key).or_insert_with(Kind::new);
             // Only a trait with a count is compared again, and so can recover.
-            let count = kind.features.entry(lost.name.clone());
-            count.or_insert_with(|| kind.never_lost.clone());
-            kind.recent
-                .insert(lost.name, Sides::new(lost.canary, lost.control));
-            kind.part_of_requests = lost.part_of_requests;
+            let count = kind.features.entry(lost_feature.name.clone());
+            count.or_insert_with(|| kind.never_missing.clone());
+            kind.recent.insert(
+                lost_feature.name,
+                Sides::new(lost_feature.canary, lost_feature.control),
+            );
+            kind.traffic_fraction = lost_feature.traffic_fraction;
         }
 
         Self {
@@ -247,13 +253,15 @@ impl Responses {
         for ((method, _), kind) in &mut self.kinds {
             kind.compare_pending(&self.settings);
 
-            let sums: Sums = control.table.of(method).iter().sum();
-            let part = Tally::new(sums.requests as f64, control.load.requests as f64);
-            kind.part_of_requests = kind.part_of_requests * RECENT + part;
+            let sums: Sums = control.table.rows_for(method).iter().sum();
+            let fraction = Tally::new(sums.requests as f64, control.load.requests as f64);
+            kind.traffic_fraction = kind.traffic_fraction * RECENT_DECAY + fraction;
         }
 
-        let lacking = count(canary_samples.rows(), |sampled| !sampled.lost.is_empty());
-        self.outliers.add(&lacking, 0.0, &context.ready.canary);
+        let missing = count(canary_samples.rows(), |sample_key| {
+            !sample_key.missing_features.is_empty()
+        });
+        self.outliers.add(&missing, 0.0, &context.ready.canary);
         self.step.add(&canary_samples, &interval.sides.canary);
         self.add_methods(&canary_samples, &interval.sides.canary);
     }
@@ -263,25 +271,27 @@ impl Responses {
     fn add_pending(&mut self, context: &Context<'_>, interval: &Interval) -> Samples {
         let mut canary_samples = Samples::default();
         for side in Side::BOTH {
-            for (sampled, responses) in interval.sides[side].samples.rows() {
-                let key = (sampled.method.clone(), sampled.status);
-                let has_room = self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&key);
-                if !has_room || self.settings.ignores(&sampled.method) {
+            for (sample_key, responses) in interval.sides[side].samples.rows() {
+                let key = (sample_key.method.clone(), sample_key.status);
+                let has_capacity = self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&key);
+                if !has_capacity || self.settings.ignores(&sample_key.method) {
                     continue;
                 }
 
-                let mut sampled = sampled.clone();
-                sampled.lost.retain(|name| !self.settings.ignores(name));
+                let mut sample_key = sample_key.clone();
+                sample_key
+                    .missing_features
+                    .retain(|name| !self.settings.ignores(name));
                 // The only instance of a release must not be left out as an outlier.
                 if context.ready[side].len() <= 1 {
-                    sampled.instance = None;
+                    sample_key.instance = None;
                 }
 
                 if side == Side::Canary {
-                    canary_samples.add(sampled.clone(), responses);
+                    canary_samples.add(sample_key.clone(), responses);
                 }
                 let kind = self.kinds.entry(key).or_insert_with(Kind::new);
-                kind.pending[side].add(sampled, responses);
+                kind.pending[side].add(sample_key, responses);
             }
         }
         canary_samples
@@ -294,25 +304,27 @@ impl Responses {
             .methods()
             .filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success))
             .map(|(name, _)| (&**name, false));
-        let sampled = samples.rows().map(|(sampled, _)| (&*sampled.method, true));
+        let sample_key = samples
+            .rows()
+            .map(|(sample_key, _)| (&*sample_key.method, true));
 
-        for (name, has_sample) in with_successes.chain(sampled) {
-            let has_room = self.methods.len() < KINDS_MAX || self.methods.contains_key(name);
-            if has_room && !self.settings.ignores(name) {
+        for (name, has_sample) in with_successes.chain(sample_key) {
+            let has_capacity = self.methods.len() < KINDS_MAX || self.methods.contains_key(name);
+            if has_capacity && !self.settings.ignores(name) {
                 *self.methods.entry(name.to_owned()).or_default() |= has_sample;
             }
         }
     }
 
     /// Sums up the traits that the control has lost.
-    fn control_loss(&self) -> Option<ControlLoss> {
-        let first = self.lost_by_control().next()?;
-        let parts = self
-            .lost_by_control()
-            .filter_map(|lost| Some(lost.control.mean()? * lost.part_of_requests.mean()?));
-        Some(ControlLoss {
-            part: parts.sum(),
-            finding: Control::Lost {
+    fn control_loss(&self) -> Option<ControlFeatureLoss> {
+        let first = self.missing_in_control().next()?;
+        let fractions = self.missing_in_control().filter_map(|lost_feature| {
+            Some(lost_feature.control.mean()? * lost_feature.traffic_fraction.mean()?)
+        });
+        Some(ControlFeatureLoss {
+            fraction: fractions.sum(),
+            finding: Control::MissingFeature {
                 method: first.method,
                 feature: first.name,
             },
@@ -320,19 +332,19 @@ impl Responses {
     }
 
     /// Returns at most one trait for each kind of response, so that no call counts twice.
-    fn lost_by_control(&self) -> impl Iterator<Item = MissingFeature> {
+    fn missing_in_control(&self) -> impl Iterator<Item = MissingFeature> {
         self.kinds.iter().filter_map(|((method, status), kind)| {
-            let (name, lacking) = kind.recent.iter().find(|(_, lacking)| {
-                let Sides { canary, control } = lacking.map(Tally::to_rate);
-                control.is_worse(canary, LOST_BY_CONTROL)
+            let (name, missing) = kind.recent.iter().find(|(_, missing)| {
+                let Sides { canary, control } = missing.map(Tally::to_rate);
+                control.is_worse(canary, CONTROL_MISSING_THRESHOLD)
             })?;
             Some(MissingFeature {
                 method: method.clone(),
                 status: status.number(),
                 name: name.clone(),
-                canary: lacking.canary,
-                control: lacking.control,
-                part_of_requests: kind.part_of_requests,
+                canary: missing.canary,
+                control: missing.control,
+                traffic_fraction: kind.traffic_fraction,
             })
         })
     }
@@ -364,7 +376,7 @@ impl Responses {
 }
 
 /// Whether a step should wait for more samples of a feature.
-fn may_be_lost(context: &Context<'_>, count: &Count) -> bool {
+fn may_be_missing(context: &Context<'_>, count: &Count) -> bool {
     // A bake can end with too few samples for significance. It still mustn't pass while most of
     // them lack the feature.
     let canary = count.step.canary.without_outlier();
@@ -374,20 +386,21 @@ fn may_be_lost(context: &Context<'_>, count: &Count) -> bool {
             .threshold()
             .is_some_and(|threshold| canary.mean() > Some(threshold.max(0.5)));
 
-    count.step.is_clearly_beyond() || (context.step.phase == Phase::Bake && is_mostly_missing)
+    count.step.is_significantly_above_threshold()
+        || (context.step.phase == Phase::Bake && is_mostly_missing)
 }
 
 impl Kind {
     fn new() -> Self {
-        let mut never_lost = Count::default();
-        never_lost.begin_step();
+        let mut never_missing = Count::default();
+        never_missing.start_step();
         Self {
             pending: Sides::default(),
-            never_lost_field: never_lost.clone(),
-            never_lost,
+            never_missing_field: never_missing.clone(),
+            never_missing,
             features: BTreeMap::new(),
             recent: BTreeMap::new(),
-            part_of_requests: Tally::default(),
+            traffic_fraction: Tally::default(),
         }
     }
 
@@ -403,13 +416,15 @@ impl Kind {
 
         let samples = std::mem::take(&mut self.pending);
         let rows = samples.canary.rows().chain(samples.control.rows());
-        let lost: BTreeSet<_> = rows.flat_map(|(sampled, _)| &sampled.lost).collect();
-        for name in lost {
+        let lost_feature: BTreeSet<_> = rows
+            .flat_map(|(sample_key, _)| &sample_key.missing_features)
+            .collect();
+        for name in lost_feature {
             if self.features.len() < FEATURES_MAX && !self.features.contains_key(name) {
                 let earlier = if is_field(name) {
-                    &self.never_lost_field
+                    &self.never_missing_field
                 } else {
-                    &self.never_lost
+                    &self.never_missing
                 };
                 self.features.insert(name.clone(), earlier.clone());
             }
@@ -417,20 +432,20 @@ impl Kind {
 
         // A body that was not read says nothing about its fields, so it is no sample of a field.
         let add = |feature_count: &mut Count, is_field: bool, name: Option<&String>| {
-            let lacking = samples.as_ref().map(|side| {
+            let missing = samples.as_ref().map(|side| {
                 let rows = side
                     .rows()
-                    .filter(|(sampled, _)| sampled.has_fields || !is_field);
-                count(rows, |sampled| {
-                    name.is_some_and(|name| sampled.lost.contains(name))
+                    .filter(|(sample_key, _)| sample_key.has_fields || !is_field);
+                count(rows, |sample_key| {
+                    name.is_some_and(|name| sample_key.missing_features.contains(name))
                 })
             });
 
-            let totals = lacking.as_ref().map(|side| side.all);
+            let totals = missing.as_ref().map(|side| side.all);
             if totals.map(Tally::mean).both().is_some() {
                 feature_count.add(
                     settings.threshold,
-                    lacking.canary,
+                    missing.canary,
                     totals.control,
                     totals.map(|side| side.requests),
                 );
@@ -438,12 +453,12 @@ impl Kind {
             totals
         };
 
-        add(&mut self.never_lost, false, None);
-        add(&mut self.never_lost_field, true, None);
+        add(&mut self.never_missing, false, None);
+        add(&mut self.never_missing_field, true, None);
         for (name, feature_count) in &mut self.features {
             let totals = add(feature_count, is_field(name), Some(name));
             let recent = self.recent.entry(name.clone()).or_default();
-            *recent = Sides::from_fn(|side| recent[side] * RECENT + totals[side]);
+            *recent = Sides::from_fn(|side| recent[side] * RECENT_DECAY + totals[side]);
         }
     }
 }
@@ -451,18 +466,19 @@ impl Kind {
 impl StepTotals {
     fn add(&mut self, samples: &Samples, requests: &Sample) {
         let mut by_method = BTreeMap::<&str, Tally>::new();
-        for (sampled, responses) in samples.rows() {
+        for (sample_key, responses) in samples.rows() {
             self.samples += responses;
-            self.with_fields += responses * u64::from(sampled.has_fields);
-            let tally = Tally::new((!sampled.lost.is_empty()).into(), 1.0) * responses as f64;
-            *by_method.entry(&sampled.method).or_default() += tally;
+            self.with_fields += responses * u64::from(sample_key.has_fields);
+            let tally = Tally::new((!sample_key.missing_features.is_empty()).into(), 1.0)
+                * responses as f64;
+            *by_method.entry(&sample_key.method).or_default() += tally;
         }
 
         // A frequent method has no more samples than a rare one. So the samples of each method are
         // scaled to its calls, or rare methods would weigh too much in the estimate.
-        for (method, lacking) in by_method {
-            let sums: Sums = requests.table.of(method).iter().sum();
-            self.wrong += lacking.scaled_to(sums.requests as f64);
+        for (method, missing) in by_method {
+            let sums: Sums = requests.table.rows_for(method).iter().sum();
+            self.bad_responses += missing.scaled_to(sums.requests as f64);
         }
     }
 }
@@ -471,18 +487,18 @@ fn is_field(name: &str) -> bool {
     name.starts_with("field ")
 }
 
-/// Counts the samples for which `lacks` holds, with their instances and their sets of users.
+/// Counts the samples for which `is_missing` holds, with their instances and their sets of users.
 fn count<'a>(
-    samples: impl Iterator<Item = (&'a Sampled, u64)>,
-    lacks: impl Fn(&Sampled) -> bool,
+    samples: impl Iterator<Item = (&'a SampleKey, u64)>,
+    is_missing: impl Fn(&SampleKey) -> bool,
 ) -> Breakdown {
-    let mut lacking = Breakdown::default();
-    for (sampled, responses) in samples {
-        let tally = Tally::new(lacks(sampled).into(), 1.0) * responses as f64;
-        lacking.count(sampled.set, tally);
-        if let Some(id) = &sampled.instance {
-            *lacking.parts.entry(instance_part(id)).or_default() += tally;
+    let mut missing = Breakdown::default();
+    for (sample_key, responses) in samples {
+        let tally = Tally::new(is_missing(sample_key).into(), 1.0) * responses as f64;
+        missing.count(sample_key.set, tally);
+        if let Some(id) = &sample_key.instance {
+            *missing.segments.entry(instance_segment(id)).or_default() += tally;
         }
     }
-    lacking
+    missing
 }

@@ -24,7 +24,7 @@ const RATIO: f64 = 20.0;
 
 /// A small canary is expected to have at least this part of the events, because one event can end
 /// many instances of a large control.
-const PART_MIN: f64 = 0.25;
+const EVENT_FRACTION_MIN: f64 = 0.25;
 
 /// The step waits while the canary has had at least this many events, and more than this many times
 /// the expected number.
@@ -55,8 +55,7 @@ impl Comparison for Restarts {
         }
 
         let restarts = context.canary.restarts.iter();
-        let (canary, control): (Vec<_>, Vec<_>) =
-            restarts.partition(|restart| restart.is_of_canary);
+        let (canary, control): (Vec<_>, Vec<_>) = restarts.partition(|restart| restart.is_canary);
         let counts = Sides::new(canary.len(), control.len()).map(|count| Some(count as f64));
         let metrics = vec![metric("in the rollout", MetricUnit::Count, counts, None)];
         let Some(last) = canary.last() else {
@@ -67,11 +66,12 @@ impl Comparison for Restarts {
         };
 
         let instances = self.instances.map(|count| count as f64);
-        let part = (instances.canary / (instances.canary + instances.control)).max(PART_MIN);
-        let expected = f64::from(events(&control)) * part / (1.0 - part);
+        let fraction =
+            (instances.canary / (instances.canary + instances.control)).max(EVENT_FRACTION_MIN);
+        let expected = f64::from(events(&control)) * fraction / (1.0 - fraction);
 
         let window_ms = (step::interval(&context.rollout.plan) * LONG_WINDOW).as_millis() as u64;
-        let are_too_many = events(&canary) >= EVENTS_MIN
+        let is_excessive = events(&canary) >= EVENTS_MIN
             && f64::from(events(&canary)) > f64::from(EVENTS_MIN) * expected
             && context.now_ms.abs_diff(last.exit.at_ms) < window_ms;
 
@@ -85,14 +85,14 @@ impl Comparison for Restarts {
         // One restart is no evidence of a bad release, so the first event does not count.
         let counted_events = (events(&counted_restarts) - 1).max(0);
         let likelihood_ratio = RATIO.powi(counted_events)
-            / (RATIO * part + 1.0 - part).powi(counted_events + events(&control));
+            / (RATIO * fraction + 1.0 - fraction).powi(counted_events + events(&control));
         let evidence = likelihood_ratio * self.weight / context.rollout.canaries.len() as f64;
 
         let classification = if evidence >= EVIDENCE_THRESHOLD {
             Classification::WorseCount
-        } else if !are_too_many {
-            Classification::Passes
-        } else if context.step.phase == Phase::Shipped {
+        } else if !is_excessive {
+            Classification::Pass
+        } else if context.step.phase == Phase::FullTraffic {
             // A shipped release needs no proof, because it only steps back.
             Classification::WorseCount
         } else if is_one_instance {
@@ -111,13 +111,13 @@ impl Comparison for Restarts {
 /// Counts the events that these restarts belong to.
 fn events(restarts: &[&Restart]) -> i32 {
     let mut events = 0;
-    let mut began_ms = 0;
+    let mut started_ms = 0;
     let mut ended = BTreeSet::new();
     for Restart { instance, exit, .. } in restarts {
         // A second end of one instance is always a new event.
-        if events == 0 || exit.at_ms.abs_diff(began_ms) > EVENT_MS || ended.contains(instance) {
+        if events == 0 || exit.at_ms.abs_diff(started_ms) > EVENT_MS || ended.contains(instance) {
             events += 1;
-            began_ms = exit.at_ms;
+            started_ms = exit.at_ms;
             ended.clear();
         }
         ended.insert(instance);
@@ -149,7 +149,7 @@ fn by_instance<'a>(restarts: &[&'a Restart]) -> BTreeMap<&'a InstanceId, usize> 
     counts
 }
 
-fn finding(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> Finding {
+fn finding(context: &Context<'_>, canary: &[&Restart], control_restarts: usize) -> Finding {
     let problem = context
         .instances
         .canary
@@ -159,7 +159,7 @@ fn finding(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> Fin
 
     Finding::Restarts {
         instances: by_instance(canary).into_keys().cloned().collect(),
-        restarts: Sides::new(canary.len(), of_control),
+        restarts: Sides::new(canary.len(), control_restarts),
         exit_code: code,
         problem,
     }

@@ -13,26 +13,26 @@ use crate::assessment::{Classification, Context, metric};
 use crate::finding::{Caveat, Quantity};
 use crate::sides::{Side, Sides};
 use crate::statistics::sign_test;
-use crate::statistics::tally::{Breakdown, Part, Tally};
+use crate::statistics::tally::{Breakdown, Segment, Tally};
 use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
 use crate::warm_up;
 
 /// Significance levels for an overall mean. The sign test can't see a problem that is confined to a
 /// few intervals, so a mean beyond its threshold is inconclusive whatever its p-value.
-const CHANCES: ChanceLimits = ChanceLimits {
+const ALPHAS: SignificanceLevels = SignificanceLevels {
     inconclusive: f64::INFINITY,
     worse: 1e-4,
 };
 
 /// The limits for a detail. A service has dozens of details, and each is tested again and again.
 /// So the limits are stricter, or some detail would reach them by chance.
-const CHANCES_OF_DETAIL: ChanceLimits = ChanceLimits {
+const DETAIL_ALPHAS: SignificanceLevels = SignificanceLevels {
     inconclusive: 1e-3,
     worse: 1e-5,
 };
 
 /// The results of the sign test below which a mean is inconclusive, and below which it is worse.
-struct ChanceLimits {
+struct SignificanceLevels {
     inconclusive: f64,
     worse: f64,
 }
@@ -66,18 +66,18 @@ pub(super) enum Scope {
 
 /// The result for one mean.
 #[derive(Debug)]
-pub(super) struct Compared {
+pub(super) struct MeanComparison {
     pub(super) rule: Rule,
     pub(super) metric: Metric,
     pub(super) classification: Classification,
     /// Whether the window has enough observations to show a difference.
-    pub(super) has_enough: bool,
+    pub(super) has_enough_data: bool,
     /// Why the classification is not what the values suggest.
-    pub(super) remark: Option<Caveat>,
+    pub(super) caveat: Option<Caveat>,
 }
 
 /// The values that [`Rule::compare`] needs.
-pub(super) trait Measured {
+pub(super) trait Measurements {
     /// The values over the observations whose age, in intervals, is in this range.
     fn values(&self, ages: Range<u32>) -> Option<Sides<f64>>;
 
@@ -103,7 +103,7 @@ pub(super) struct Series {
 pub(super) struct Observation {
     all: Sides<Tally>,
     /// For each set of sticky users that had calls, the tallies without that set.
-    without: BTreeMap<Part, Sides<Tally>>,
+    without: BTreeMap<Segment, Sides<Tally>>,
 }
 
 /// A series at some time, perhaps without one set of sticky users.
@@ -111,7 +111,7 @@ pub(super) struct Observation {
 pub(super) struct View<'a> {
     series: &'a Series,
     now: u32,
-    without: Option<Part>,
+    without: Option<Segment>,
 }
 
 // === impl Rule ===
@@ -141,26 +141,26 @@ impl Rule {
     pub(super) fn compare(
         &self,
         context: &Context<'_>,
-        measured: &impl Measured,
-    ) -> Option<Compared> {
-        let values = measured.values(0..self.ages)?;
-        let threshold = self.threshold_of(values);
-        let has_enough = measured.count() >= OBSERVATIONS_MIN;
+        measurements: &impl Measurements,
+    ) -> Option<MeanComparison> {
+        let values = measurements.values(0..self.ages)?;
+        let threshold = self.threshold_for(values);
+        let has_enough_data = measurements.count() >= OBSERVATIONS_MIN;
         let exceeds_threshold = self.exceeds_threshold(values);
 
-        let (mut classification, mut remark) = if exceeds_threshold {
-            self.classify_excess(context, measured, values)
+        let (mut classification, mut caveat) = if exceeds_threshold {
+            self.classify_excess(context, measurements, values)
         } else {
-            (Classification::Passes, None)
+            (Classification::Pass, None)
         };
 
         if let Some((highest, reason)) = &self.caveat {
             // A missing series counts as 0. So if the caveat says that the mean cannot be judged,
             // two zeros are no proof that it passes.
-            let has_no_data = values == Sides::default() && *highest == Classification::NotJudged;
+            let has_no_data = values == Sides::default() && *highest == Classification::Skipped;
             if exceeds_threshold && classification >= *highest || has_no_data {
                 classification = *highest;
-                remark = Some(reason.clone());
+                caveat = Some(reason.clone());
             }
         }
 
@@ -168,12 +168,12 @@ impl Rule {
             exceeds_threshold,
             ..metric(&self.name, self.unit, values.map(Some), Some(threshold))
         };
-        Some(Compared {
+        Some(MeanComparison {
             rule: self.clone(),
             metric,
             classification,
-            has_enough,
-            remark,
+            has_enough_data,
+            caveat,
         })
     }
 
@@ -182,42 +182,42 @@ impl Rule {
     fn classify_excess(
         &self,
         context: &Context<'_>,
-        measured: &impl Measured,
+        measurements: &impl Measurements,
         values: Sides<f64>,
     ) -> (Classification, Option<Caveat>) {
-        let observations: Vec<_> = measured
-            .observations(self.threshold_of(values))
+        let observations: Vec<_> = measurements
+            .observations(self.threshold_for(values))
             .into_iter()
             .map(|each| self.higher_is_worse(each))
             .collect();
-        let chance = sign_test::chance(&observations);
-        let ChanceLimits {
+        let p_value = sign_test::p_value(&observations);
+        let SignificanceLevels {
             inconclusive,
             worse,
         } = match self.scope {
-            Scope::AllRequests => CHANCES,
-            Scope::Detail | Scope::Method => CHANCES_OF_DETAIL,
+            Scope::AllRequests => ALPHAS,
+            Scope::Detail | Scope::Method => DETAIL_ALPHAS,
         };
 
-        let classification = if chance < worse && self.lasts(context, measured) {
-            Classification::LastingWorseMean
-        } else if chance < worse {
+        let classification = if p_value < worse && self.is_sustained(context, measurements) {
+            Classification::SustainedWorseMean
+        } else if p_value < worse {
             Classification::WorseMean
-        } else if chance < inconclusive {
+        } else if p_value < inconclusive {
             Classification::Inconclusive
         } else {
-            return (Classification::Passes, Some(Caveat::Noise));
+            return (Classification::Pass, Some(Caveat::Noise));
         };
         (classification, None)
     }
 
     pub(super) fn exceeds_threshold(&self, values: Sides<f64>) -> bool {
-        let compared = Sides::new(values.canary, self.threshold_of(values));
-        let Sides { canary, control } = self.higher_is_worse(compared);
+        let comparison = Sides::new(values.canary, self.threshold_for(values));
+        let Sides { canary, control } = self.higher_is_worse(comparison);
         canary > control
     }
 
-    fn threshold_of(&self, values: Sides<f64>) -> f64 {
+    fn threshold_for(&self, values: Sides<f64>) -> f64 {
         if self.must_not_fall {
             self.threshold.below(values.control)
         } else {
@@ -236,10 +236,10 @@ impl Rule {
     }
 
     /// Whether the canary has been warm for some minutes, and has not improved in them.
-    fn lasts(&self, context: &Context<'_>, measured: &impl Measured) -> bool {
-        let minutes = measured
+    fn is_sustained(&self, context: &Context<'_>, measurements: &impl Measurements) -> bool {
+        let minutes = measurements
             .values(0..TREND)
-            .zip(measured.values(TREND..2 * TREND));
+            .zip(measurements.values(TREND..2 * TREND));
         minutes.is_some_and(|(last, before)| {
             self.exceeds_threshold(last)
                 && warm_up::has_ended(
@@ -265,18 +265,18 @@ impl Series {
         }
 
         let pending = std::mem::take(&mut self.pending);
-        let parts = pending
+        let segments = pending
             .canary
-            .parts
+            .segments
             .keys()
-            .chain(pending.control.parts.keys());
-        let without = |part: &Part| {
-            let rest = pending.as_ref().map(|side| side.without(*part));
-            (*part, matched(rest))
+            .chain(pending.control.segments.keys());
+        let without = |segment: &Segment| {
+            let rest = pending.as_ref().map(|side| side.without(*segment));
+            (*segment, matched(rest))
         };
         let observation = Observation {
             all: matched(pending.as_ref().map(|side| side.all)),
-            without: parts.map(without).collect(),
+            without: segments.map(without).collect(),
         };
 
         self.push(now, observation);
@@ -300,27 +300,27 @@ impl Series {
 
     /// One user is not the release. So a mean that is beyond its threshold is compared again,
     /// without the set of sticky users that speaks most against the canary.
-    pub(super) fn compare(&self, context: &Context<'_>, rule: &Rule) -> Option<Compared> {
-        let compared = rule.compare(context, &self.view(context, None))?;
-        if !compared.metric.exceeds_threshold {
-            return Some(compared);
+    pub(super) fn compare(&self, context: &Context<'_>, rule: &Rule) -> Option<MeanComparison> {
+        let comparison = rule.compare(context, &self.view(context, None))?;
+        if !comparison.metric.exceeds_threshold {
+            return Some(comparison);
         }
 
-        let best_view = self.kindest(context, rule);
-        let Some(part) = best_view.without else {
-            return Some(compared);
+        let best_view = self.most_favorable_view(context, rule);
+        let Some(segment) = best_view.without else {
+            return Some(comparison);
         };
 
         let mut rest = rule.compare(context, &best_view)?;
         if !rest.metric.exceeds_threshold {
-            rest.remark = Some(Caveat::Without(part));
+            rest.caveat = Some(Caveat::Without(segment));
         }
         Some(rest)
     }
 
     /// The view in which the canary does best.
-    pub(super) fn kindest(&self, context: &Context<'_>, rule: &Rule) -> View<'_> {
-        let parts: BTreeSet<&Part> = self
+    pub(super) fn most_favorable_view(&self, context: &Context<'_>, rule: &Rule) -> View<'_> {
+        let segments: BTreeSet<&Segment> = self
             .window
             .iter()
             .flat_map(|(_, each)| each.without.keys())
@@ -333,8 +333,8 @@ impl Series {
         };
 
         let mut best_view = self.view(context, None);
-        for part in parts {
-            let view = self.view(context, Some(*part));
+        for segment in segments {
+            let view = self.view(context, Some(*segment));
             if ratio(&view) < ratio(&best_view) {
                 best_view = view;
             }
@@ -342,7 +342,7 @@ impl Series {
         best_view
     }
 
-    fn view(&self, context: &Context<'_>, without: Option<Part>) -> View<'_> {
+    fn view(&self, context: &Context<'_>, without: Option<Segment>) -> View<'_> {
         View {
             series: self,
             now: context.clock.seen,
@@ -367,23 +367,23 @@ impl Observation {
             *sum = Sides::from_fn(|side| sum[side] + more[side]);
         };
         // A set that is new here has had no calls so far, so the sum without it is the whole sum.
-        for part in other.without.keys() {
-            self.without.entry(*part).or_insert(self.all);
+        for segment in other.without.keys() {
+            self.without.entry(*segment).or_insert(self.all);
         }
-        for (part, sum) in &mut self.without {
-            add(sum, other.tallies_without(Some(*part)));
+        for (segment, sum) in &mut self.without {
+            add(sum, other.tallies_without(Some(*segment)));
         }
         add(&mut self.all, other.all);
     }
 
-    fn tallies_without(&self, without: Option<Part>) -> Sides<Tally> {
+    fn tallies_without(&self, without: Option<Segment>) -> Sides<Tally> {
         *without
-            .and_then(|part| self.without.get(&part))
+            .and_then(|segment| self.without.get(&segment))
             .unwrap_or(&self.all)
     }
 }
 
-impl Measured for View<'_> {
+impl Measurements for View<'_> {
     fn values(&self, ages: Range<u32>) -> Option<Sides<f64>> {
         let mut sum = Sides::<Tally>::default();
         for (at, observation) in &self.series.window {

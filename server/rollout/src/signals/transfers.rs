@@ -10,8 +10,8 @@ use trimtab_proto::requests::method::OTHER;
 use trimtab_proto::v1::MetricUnit;
 
 use super::LATENCY;
-use super::means::Observed;
-use super::options::settings_of;
+use super::means::MeanSample;
+use super::options::settings_for;
 use super::series::{Rule, Scope};
 use crate::assessment::{Classification, Context};
 use crate::finding::{Caveat, NoData, Quantity};
@@ -26,7 +26,7 @@ pub(super) fn in_flight(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
-) -> Result<Vec<Observed>, NoData> {
+) -> Result<Vec<MeanSample>, NoData> {
     if context.origin == Origin::Instances {
         return Err(NoData::NoInFlightReports);
     }
@@ -42,17 +42,17 @@ pub(super) fn in_flight(
 
     // The control's open calls are scaled by the ratio of the shares. A sticky user can give the
     // canary more calls than its share, so the ratio of the actual calls is used if it is higher.
-    let share = context.step.part();
+    let share = context.step.fraction();
     let requests = context.requests.map(|requests| requests as f64);
     let scale = (share / (1.0 - share)).max(requests.canary / requests.control.max(1.0));
     // Callers sample their open calls, so a count of 0 may have missed one.
-    open.control = (open.control + 1.0) * scale + context.old_streams;
+    open.control = (open.control + 1.0) * scale + context.preexisting_streams;
 
     // A slower canary has proportionally more calls in flight. So this threshold must allow at
     // least the ratio that the plan allows for the latency.
-    let slower = settings_of(&context.rollout.plan, LATENCY).threshold.ratio;
+    let slower = settings_for(&context.rollout.plan, LATENCY).threshold.ratio;
     let threshold = settings.threshold.at_least(Threshold::new(slower, 0.0));
-    Ok(vec![Observed {
+    Ok(vec![MeanSample {
         rule: Rule::new(
             "open calls",
             Quantity::InFlight,
@@ -68,7 +68,7 @@ pub(super) fn size(
     context: &Context<'_>,
     interval: &Interval,
     settings: &Settings,
-) -> Result<Vec<Observed>, NoData> {
+) -> Result<Vec<MeanSample>, NoData> {
     let Sides { canary, control } = interval.sides.as_ref().map(|sample| &sample.table);
     if context.origin != Origin::Callers
         || interval.sides.control.load.requests > 0 && control.requests() == 0
@@ -89,12 +89,12 @@ pub(super) fn size(
         compressed.any(|name| name == method || method == OTHER)
     };
 
-    let observed = methods.into_iter().map(|method| Observed {
+    let observed = methods.into_iter().map(|method| MeanSample {
         rule: Rule {
             must_not_fall: true,
             scope: Scope::Method,
             caveat: is_compressed(method)
-                .then_some((Classification::Passes, Caveat::NewlyCompressed)),
+                .then_some((Classification::Pass, Caveat::NewlyCompressed)),
             ..Rule::new(
                 method,
                 Quantity::ResponseSize(method.to_string()),
@@ -102,7 +102,7 @@ pub(super) fn size(
                 settings.threshold,
             )
         },
-        sides: Sides::new(canary, control).map(|table| response_bytes(table.of(method))),
+        sides: Sides::new(canary, control).map(|table| response_bytes(table.rows_for(method))),
     });
     Ok(observed.collect())
 }

@@ -1,7 +1,7 @@
 //! The recent rate of faults of a control.
 
 use prost::Message;
-use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::rate::significantly_exceeds;
 
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, MINUTE};
@@ -11,7 +11,7 @@ use crate::step::{DECAY, MINUTE};
 const REQUESTS_MIN: f64 = 1_000.0;
 
 /// An interval may exceed the rate of an outage by this many faults and keep its full weight.
-const CHANCE_FAULTS: f64 = 3.0;
+const FAULT_ALLOWANCE: f64 = 3.0;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ControlRate {
@@ -36,7 +36,7 @@ impl ControlRate {
     /// Adds an interval, and returns its weight. The weight is below 1 in an outage, which must not
     /// become the usual rate.
     pub(super) fn add(&mut self, interval: Tally) -> f64 {
-        let faults_max = interval.requests * outage_rate(self.recent) + CHANCE_FAULTS;
+        let faults_max = interval.requests * outage_rate(self.recent) + FAULT_ALLOWANCE;
         let weight = (faults_max / interval.total).min(1.0);
 
         let decay = if self.recent.requests > REQUESTS_MIN {
@@ -50,14 +50,14 @@ impl ControlRate {
 
     /// Drops the faults of a long outage, a minute after its end, because they would hide a bad
     /// canary. Call it after [`Self::add`], with the same interval.
-    pub(super) fn forget_outage(&mut self, interval: Tally) {
+    pub(super) fn discard_outage(&mut self, interval: Tally) {
         let recovered = std::mem::take(&mut self.recovered) + interval;
         let intervals = std::mem::take(&mut self.recovered_intervals) + 1;
 
         let rate = self.baseline().unwrap_or(0.0);
         let limit = outage_rate(recovered);
         let has_ended = intervals >= MINUTE
-            && clearly_exceeds(rate * recovered.requests, limit * recovered.requests);
+            && significantly_exceeds(rate * recovered.requests, limit * recovered.requests);
         if has_ended {
             self.recent = recovered;
         } else if rate > limit {

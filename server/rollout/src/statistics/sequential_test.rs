@@ -20,7 +20,7 @@ use trimtab_load::threshold::Threshold;
 
 use crate::sides::Sides;
 use crate::statistics::control_rate::ControlRate;
-use crate::statistics::tally::{Breakdown, PARTS_MAX, Part, Tally};
+use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Segment, Tally};
 use crate::step::SETTLING;
 
 /// The bets of the count test. They are best for 2, 5 and 17 times the tolerated faults.
@@ -51,10 +51,10 @@ pub(crate) struct SequentialTest {
     control: ControlRate,
     /// The test of all calls of the canary.
     #[prost(message, required, tag = "2")]
-    whole: Wealth,
+    overall: Wealth,
     /// For each part that has had a fault, the test of the canary's calls without that part.
     #[prost(btree_map = "uint64, message", tag = "3")]
-    without: BTreeMap<Part, Wealth>,
+    without: BTreeMap<Segment, Wealth>,
 }
 
 /// The wealth of each bet of both e-processes.
@@ -83,8 +83,8 @@ pub(crate) struct Tolerance {
 
 impl SequentialTest {
     /// Adds the capital of a step. The evidence is kept.
-    pub(crate) fn begin_step(&mut self) {
-        for wealth in self.without.values_mut().chain([&mut self.whole]) {
+    pub(crate) fn start_step(&mut self) {
+        for wealth in self.without.values_mut().chain([&mut self.overall]) {
             for bets in [&mut wealth.by_count, &mut wealth.conditional] {
                 bets.resize(BETS.len(), 0.0);
                 for bet in bets {
@@ -107,7 +107,7 @@ impl SequentialTest {
         requests: Sides<f64>,
     ) -> Option<Tolerance> {
         let weight = self.control.add(control);
-        self.control.forget_outage(control);
+        self.control.discard_outage(control);
         let control_rate = self.control.during(control)?;
         let rate = threshold.above(control_rate);
 
@@ -136,9 +136,15 @@ impl SequentialTest {
     ) {
         // A part gets a test with its first fault. That test starts with the wealth of the whole
         // canary, because the part has contributed no fault to that wealth.
-        for (part, _) in canary.parts.iter().filter(|(_, part)| part.total > 0.0) {
-            let whole = &self.whole;
-            self.without.entry(*part).or_insert_with(|| whole.clone());
+        for (segment, _) in canary
+            .segments
+            .iter()
+            .filter(|(_, segment)| segment.total > 0.0)
+        {
+            let overall = &self.overall;
+            self.without
+                .entry(*segment)
+                .or_insert_with(|| overall.clone());
         }
 
         let bet = |wealth: &mut Wealth, rest: Tally| {
@@ -150,9 +156,9 @@ impl SequentialTest {
             wealth.bet(tolerated_rate * rest.requests, ratio, sides);
         };
 
-        bet(&mut self.whole, canary.all);
-        for (part, wealth) in &mut self.without {
-            let rest = canary.without(*part);
+        bet(&mut self.overall, canary.all);
+        for (segment, wealth) in &mut self.without {
+            let rest = canary.without(*segment);
             if rest.requests > 0.0 {
                 wealth.idle = 0;
             } else if canary.all.requests > 0.0 {
@@ -163,7 +169,7 @@ impl SequentialTest {
             bet(wealth, rest);
         }
 
-        self.keep_worst(PARTS_MAX);
+        self.keep_worst(SEGMENTS_MAX);
     }
 
     /// An e-value: the evidence that the canary is beyond the threshold, even without its worst
@@ -172,7 +178,7 @@ impl SequentialTest {
         let rests = self.without.values().filter(|rest| rest.idle <= SETTLING);
         rests
             .map(|rest| REST_FACTOR * rest.evidence())
-            .fold(self.whole.evidence(), f64::min)
+            .fold(self.overall.evidence(), f64::min)
     }
 
     /// Forgets all parts but those that explain most of the evidence.

@@ -13,7 +13,7 @@ use crate::sides::Sides;
 ///
 /// Pass at most 1,000 intervals. The first term of the sum is 0.5 to the power of their number,
 /// which underflows an `f64` a little beyond that.
-pub(crate) fn chance(intervals: &[Sides<f64>]) -> f64 {
+pub(crate) fn p_value(intervals: &[Sides<f64>]) -> f64 {
     let mut better = 0;
     let mut unequal = 0;
     for Sides { canary, control } in intervals {
@@ -41,7 +41,7 @@ mod tests {
         for (all, critical) in [(10, 10), (20, 18), (60, 43)] {
             let is_worse = |worse| {
                 let intervals = (0..all).map(|at| Sides::new(f64::from(at < worse), 0.5));
-                chance(&Vec::from_iter(intervals)) < 0.001
+                p_value(&Vec::from_iter(intervals)) < 0.001
             };
             assert!(is_worse(critical) && !is_worse(critical - 1), "{all}");
         }

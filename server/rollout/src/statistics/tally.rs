@@ -10,7 +10,7 @@ use trimtab_proto::requests::BUCKET_SETS;
 use trimtab_registry::name::InstanceId;
 
 /// Instances can come and go, so the number of parts that are kept is bounded.
-pub(crate) const PARTS_MAX: usize = 128;
+pub(crate) const SEGMENTS_MAX: usize = 128;
 
 /// A difference of calls below this is only a rounding error, and counts as no calls.
 const REQUESTS_EPSILON: f64 = 1e-6;
@@ -26,7 +26,7 @@ pub struct Tally {
 
 /// Names one instance, or one set of sticky users. A set has its own number, and an instance has a
 /// hash of its id.
-pub(crate) type Part = u64;
+pub(crate) type Segment = u64;
 
 /// A tally with its parts. One call can count in two parts, its instance and its set of users, so
 /// the parts need not add up to `all`.
@@ -35,17 +35,17 @@ pub(crate) struct Breakdown {
     #[prost(message, required, tag = "1")]
     pub(crate) all: Tally,
     #[prost(btree_map = "uint64, message", tag = "2")]
-    pub(crate) parts: BTreeMap<Part, Tally>,
+    pub(crate) segments: BTreeMap<Segment, Tally>,
 }
 
 /// The part of an instance. The numbers below `BUCKET_SETS` name the sets of users, so a hash in
 /// that range is raised above them.
-pub(crate) fn instance_part(id: &InstanceId) -> Part {
+pub(crate) fn instance_segment(id: &InstanceId) -> Segment {
     trimtab_proto::checksum(id.as_str().as_bytes()).max(BUCKET_SETS.into())
 }
 
-pub(crate) fn is_set_of_users(part: Part) -> bool {
-    part < BUCKET_SETS.into()
+pub(crate) fn is_bucket_set(segment: Segment) -> bool {
+    segment < BUCKET_SETS.into()
 }
 
 // === impl Tally ===
@@ -140,67 +140,71 @@ impl Breakdown {
     pub(crate) fn count(&mut self, set: Option<u8>, tally: Tally) {
         self.all += tally;
         if let Some(set) = set {
-            *self.parts.entry(set.into()).or_default() += tally;
+            *self.segments.entry(set.into()).or_default() += tally;
         }
     }
 
     /// Adds other calls, each with this weight.
     pub(crate) fn merge(&mut self, other: &Breakdown, weight: f64) {
         self.all += other.all * weight;
-        for (part, tally) in &other.parts {
-            *self.parts.entry(*part).or_default() += *tally * weight;
+        for (segment, tally) in &other.segments {
+            *self.segments.entry(*segment).or_default() += *tally * weight;
         }
-        self.keep_largest_totals(PARTS_MAX);
+        self.keep_largest_totals(SEGMENTS_MAX);
     }
 
-    pub(crate) fn without(&self, part: Part) -> Tally {
-        self.all - self.parts.get(&part).copied().unwrap_or_default()
+    pub(crate) fn without(&self, segment: Segment) -> Tally {
+        self.all - self.segments.get(&segment).copied().unwrap_or_default()
     }
 
     /// The worst part: the one without which the mean is lowest. `None` if leaving out no part
     /// lowers the mean. A part that has all calls is never the worst, because no mean is left
     /// without it.
-    pub(crate) fn worst(&self) -> Option<Part> {
-        let (part, mean_of_rest) = self
-            .parts
+    pub(crate) fn worst(&self) -> Option<Segment> {
+        let (segment, mean_of_rest) = self
+            .segments
             .keys()
-            .filter_map(|part| Some((*part, self.without(*part).mean()?)))
+            .filter_map(|segment| Some((*segment, self.without(*segment).mean()?)))
             .min_by(|(_, a), (_, b)| a.total_cmp(b))?;
-        (Some(mean_of_rest) < self.all.mean()).then_some(part)
+        (Some(mean_of_rest) < self.all.mean()).then_some(segment)
     }
 
     /// The worst part, if its rate of faults is clearly above the rate of the other calls. Even
     /// among equal parts, one is the worst by chance, so being the worst does not make a part an
     /// outlier.
-    pub(crate) fn outlier(&self) -> Option<Part> {
+    pub(crate) fn outlier(&self) -> Option<Segment> {
         let worst = self.worst()?;
         let rest = self.without(worst);
         let worst_rate = (self.all - rest).to_rate();
-        worst_rate.is_clearly_above(rest.to_rate()).then_some(worst)
+        worst_rate
+            .is_significantly_above(rest.to_rate())
+            .then_some(worst)
     }
 
     pub(crate) fn without_outlier(&self) -> Tally {
-        self.outlier().map_or(self.all, |part| self.without(part))
+        self.outlier()
+            .map_or(self.all, |segment| self.without(segment))
     }
 
     pub(crate) fn without_worst(&self) -> Tally {
-        self.worst().map_or(self.all, |part| self.without(part))
+        self.worst()
+            .map_or(self.all, |segment| self.without(segment))
     }
 
     /// Forgets all parts but the `count` with the highest totals.
     pub(crate) fn keep_largest_totals(&mut self, count: usize) {
-        if self.parts.len() > count {
-            let mut ranked: Vec<_> = std::mem::take(&mut self.parts).into_iter().collect();
+        if self.segments.len() > count {
+            let mut ranked: Vec<_> = std::mem::take(&mut self.segments).into_iter().collect();
             ranked.sort_by(|(_, a), (_, b)| b.total.total_cmp(&a.total));
-            self.parts.extend(ranked.into_iter().take(count));
+            self.segments.extend(ranked.into_iter().take(count));
         }
     }
 }
 
 impl From<Tally> for Breakdown {
     fn from(all: Tally) -> Breakdown {
-        let parts = BTreeMap::new();
-        Breakdown { all, parts }
+        let segments = BTreeMap::new();
+        Breakdown { all, segments }
     }
 }
 

@@ -2,13 +2,13 @@
 
 use trimtab_registry::command::{Change, Target};
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
-use trimtab_registry::rejection::{DeployRefusal, Rejection};
+use trimtab_registry::rejection::{DeployRejection, Rejection};
 use trimtab_registry::rollout::{Action, Cause, IfNoData, NotificationKind, Plan, State};
 use trimtab_registry::route::Weights;
 use trimtab_rollout::{Forecast, stored_checkpoint};
 
 use crate::registry::{bake_for, canary, rollback, switch_to};
-use crate::world::{HEALTHY, Release, World, failing, taking};
+use crate::world::{HEALTHY, Release, World, failing, with_latency};
 
 fn with_canary(percent: u32, release: Release) -> World {
     let mut world = World {
@@ -22,7 +22,7 @@ fn with_canary(percent: u32, release: Release) -> World {
 /// Runs a 10-minute bake until the CLI would exit, and returns its stage.
 fn bake(world: &mut World) -> String {
     world.log.start(bake_for(600));
-    world.answer()
+    world.run_to_verdict()
 }
 
 #[track_caller]
@@ -94,7 +94,7 @@ fn failing_release_is_rolled_back_from_any_share() {
 
 #[test]
 fn release_that_is_slow_since_the_switch_is_not_its_own_baseline() {
-    let mut world = with_canary(100, taking(2_000.0));
+    let mut world = with_canary(100, with_latency(2_000.0));
     world.record(900);
 
     assert_eq!(bake(&mut world), "rolled back at 5000");
@@ -103,12 +103,12 @@ fn release_that_is_slow_since_the_switch_is_not_its_own_baseline() {
 #[test]
 fn cold_release_gets_time_to_warm_up() {
     for percent in [25, 100] {
-        let mut world = with_canary(percent, taking(200.0));
+        let mut world = with_canary(percent, with_latency(200.0));
         world.log.start(bake_for(600));
         world.run(60);
 
         world.canary = HEALTHY;
-        assert_eq!(world.answer(), format!("passed at {percent}00"));
+        assert_eq!(world.run_to_verdict(), format!("passed at {percent}00"));
     }
 }
 
@@ -125,7 +125,7 @@ fn scaled_down_release_gets_no_more_traffic_than_it_can_take() {
     world.run(7_200);
     assert_eq!(world.stage(), "held at 9000");
 
-    world.log.grow("s", "v1");
+    world.log.register_group("s", "v1");
     world.run_until(|world| weight(world) == 0);
 }
 
@@ -153,7 +153,7 @@ fn shared_outage_only_delays_a_healthy_release() {
         assert!(weight(&world) < 100 * percent);
 
         world.shared_failures = |_| 0.0;
-        assert_eq!(world.answer(), format!("passed at {percent}00"));
+        assert_eq!(world.run_to_verdict(), format!("passed at {percent}00"));
 
         world.log.apply(&rollback(None));
         assert_eq!(weight(&world), 0);
@@ -162,7 +162,7 @@ fn shared_outage_only_delays_a_healthy_release() {
 
 #[test]
 fn baseline_survives_restarts_and_long_canaries() {
-    for (release, end) in [(HEALTHY, State::Passed), (failing(0.1), State::RolledBack)] {
+    for (release, summary) in [(HEALTHY, State::Passed), (failing(0.1), State::RolledBack)] {
         let mut world = with_canary(25, HEALTHY);
         restart_registry(&mut world);
         pass_and_switch(&mut world);
@@ -170,7 +170,7 @@ fn baseline_survives_restarts_and_long_canaries() {
 
         world.canary = release;
         bake(&mut world);
-        assert_eq!(world.log.rollout().state, end, "{}", world.message());
+        assert_eq!(world.log.rollout().state, summary, "{}", world.message());
     }
 }
 
@@ -181,11 +181,11 @@ fn step_back_that_went_badly_is_not_repeated_by_the_next_bake() {
     world.control = failing(1.0);
     assert_eq!(bake(&mut world), "held at 10000");
     assert!(notifications(&world).contains(&NotificationKind::SteppedBack));
-    world.log.steer(Action::Promote);
+    world.log.update_rollout(Action::Promote);
 
     world.log.start(bake_for(1_800));
     assert!(stored_checkpoint(&world.log.rollout()).is_rollback_unsafe);
-    assert_eq!(world.answer(), "held at 10000");
+    assert_eq!(world.run_to_verdict(), "held at 10000");
     assert!(!notifications(&world).contains(&NotificationKind::SteppedBack));
 }
 
@@ -231,7 +231,7 @@ fn outage_is_detected_without_a_baseline() {
         ..bake_for(600)
     });
 
-    world.answer();
+    world.run_to_verdict();
     assert_eq!(weight(&world), 0, "{}", world.message());
 }
 
@@ -249,8 +249,8 @@ fn low_traffic_is_reported_before_the_switch() {
         "{forecast:?}"
     );
     assert!(forecast.warnings[0].contains("--for 17m"), "{forecast:?}");
-    assert_eq!(world.answer(), "passed at 2500");
-    world.assert_says("NO BASELINE");
+    assert_eq!(world.run_to_verdict(), "passed at 2500");
+    world.assert_message_contains("NO BASELINE");
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn report_only_holds_and_blocks_the_switch_even_after_a_shift() {
         report_only: true,
         ..bake_for(600)
     });
-    assert_eq!(world.answer(), "held at 2500");
+    assert_eq!(world.run_to_verdict(), "held at 2500");
     assert_eq!(world.log.rollout().finding.cause, Cause::Analysis);
 
     let lower = [("v1", 9_500), ("v2", 500)].map(|(name, weight)| (name.parse().unwrap(), weight));
@@ -272,7 +272,7 @@ fn report_only_holds_and_blocks_the_switch_even_after_a_shift() {
         let switched = world.log.try_shift("s", switch_to("v2"), Change::default());
         assert!(matches!(
             switched,
-            Err(Rejection::Deploy(DeployRefusal::BakeNotPassed { .. }))
+            Err(Rejection::Deploy(DeployRejection::BakeNotPassed { .. }))
         ));
     }
     assert_eq!(world.log.rollout().state, State::TakenOver);
@@ -301,7 +301,7 @@ fn joining_never_shortens_or_weakens_a_bake() {
     for plan in [bake_for(900), bake_for(60), lenient.clone()] {
         world.log.start(plan);
     }
-    assert_eq!(world.answer(), "passed at 2500");
+    assert_eq!(world.run_to_verdict(), "passed at 2500");
     assert!((900..930).contains(&world.seconds), "{}", world.seconds);
 
     let joined = world.log.rollout();
@@ -325,7 +325,7 @@ fn pass_is_not_reused_after_a_reinstall() {
     let mut world = switched();
     bake(&mut world);
 
-    world.log.grow("s", "v2");
+    world.log.register_group("s", "v2");
     world.canary = failing(0.3);
     bake(&mut world);
     assert_eq!(weight(&world), 0);

@@ -15,7 +15,7 @@ use trimtab_proto::requests::Status;
 use trimtab_registry::rollout::Plan;
 
 use crate::findings::Expected;
-use crate::run::{End, Moment};
+use crate::run::{Moment, Summary};
 
 /// The median of the usual latency, in milliseconds. It is log-normal, with a sigma of 0.5.
 pub(crate) const MEDIAN_MS: f64 = 20.0;
@@ -27,17 +27,17 @@ pub(crate) struct Case {
     pub(crate) verdict: Verdict,
     pub(crate) expected: Expected,
     /// What else must be true at the end.
-    pub(crate) also: fn(&End) -> bool,
+    pub(crate) extra_check: fn(&Summary) -> bool,
     /// Changes a call, which at first is a usual and successful one.
-    pub(crate) change: fn(&mut Call),
-    /// The bucket of a sticky call, by [`Call::draw`] and another random number.
+    pub(crate) change: fn(&mut Request),
+    /// The bucket of a sticky call, by [`Request::draw`] and another random number.
     pub(crate) bucket: fn(f64, f64) -> Option<u16>,
     pub(crate) requests_per_second: fn(Moment) -> f64,
     pub(crate) instances: usize,
     pub(crate) seconds_before: u64,
     pub(crate) plan: fn(&mut Plan),
     /// The minute until which a rollout that has shipped is still simulated.
-    pub(crate) watched_until: f64,
+    pub(crate) monitored_until: f64,
 }
 
 /// The end of a rollout.
@@ -52,7 +52,7 @@ pub(crate) enum Verdict {
 
 /// One call and its response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
+pub(crate) struct Request {
     pub(crate) at: Moment,
     /// A random number from 0 to 1.
     pub(crate) draw: f64,
@@ -77,35 +77,35 @@ pub(crate) const fn case(
     name: &'static str,
     verdict: Verdict,
     expected: Expected,
-    change: fn(&mut Call),
+    change: fn(&mut Request),
 ) -> Case {
     Case {
         name,
         verdict,
         expected,
-        also: |_| true,
+        extra_check: |_| true,
         change,
         bucket: |_, _| None,
         requests_per_second: |_| 20.0,
         instances: 3,
         seconds_before: 600,
         plan: |_| {},
-        watched_until: 0.0,
+        monitored_until: 0.0,
     }
 }
 
-/// The bucket of a call, if the calls with a `draw` below `part` are those of one user.
-pub(crate) fn with_user(bucket: u16, part: f64, draw: f64, other: f64) -> Option<u16> {
-    Some(if draw < part {
+/// The bucket of a call, if the calls with a `draw` below `fraction` are those of one user.
+pub(crate) fn with_user(bucket: u16, fraction: f64, draw: f64, other: f64) -> Option<u16> {
+    Some(if draw < fraction {
         bucket
     } else {
         (other * 1e4) as u16
     })
 }
 
-impl Call {
+impl Request {
     /// Answers with an HTTP status if the condition holds.
-    pub(crate) fn answer_if(&mut self, condition: bool, status: u16) {
+    pub(crate) fn respond_if(&mut self, condition: bool, status: u16) {
         if condition {
             self.status = Some(Status::http(status));
         }
@@ -119,8 +119,8 @@ impl Call {
     }
 
     /// Makes this part of all calls those of the method 1. Returns whether this is one of them.
-    pub(crate) fn is_of_rare_method(&mut self, part: f64) -> bool {
-        self.method = u32::from(self.draw < part);
+    pub(crate) fn assign_rare_method(&mut self, fraction: f64) -> bool {
+        self.method = u32::from(self.draw < fraction);
         self.method == 1
     }
 

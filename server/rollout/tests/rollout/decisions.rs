@@ -8,7 +8,7 @@ use trimtab_rollout::finding::{Errors, Finding, Mean, NoData, Quantity};
 use trimtab_rollout::reason::Clause;
 
 use crate::findings::{clause, finding};
-use crate::world::{HEALTHY, Release, World, failing, taking};
+use crate::world::{HEALTHY, Release, World, failing, with_latency};
 
 fn with(canary: Release, plan: Plan) -> World {
     World {
@@ -23,13 +23,13 @@ fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "done at 9000");
-    world.assert_says("it has passed in error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. The content of responses was not looked at. To compare CPU");
+    world.assert_message_contains("it has passed in error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. The content of responses was not looked at. To compare CPU");
     assert_eq!(world.signal("traffic").metrics[0].canary, Some(30_000.0));
 }
 
 #[test]
 fn failing_release_is_rolled_back_early() {
-    for (requests_per_second, fails, seconds_max) in [
+    for (requests_per_second, error_rate, seconds_max) in [
         // The first 30 failures are tolerated as a cold start.
         (100.0, 1.0, 60),
         (100.0, 0.02, 240),
@@ -39,11 +39,18 @@ fn failing_release_is_rolled_back_early() {
     ] {
         let mut world = World {
             requests_per_second,
-            ..with(failing(fails), Plan::default())
+            ..with(failing(error_rate), Plan::default())
         };
-        let answer = world.answer();
-        assert!(answer.starts_with("rolled back"), "{fails}: {answer}");
-        assert!(world.seconds <= seconds_max, "{fails}: {}", world.seconds);
+        let run_to_verdict = world.run_to_verdict();
+        assert!(
+            run_to_verdict.starts_with("rolled back"),
+            "{error_rate}: {run_to_verdict}"
+        );
+        assert!(
+            world.seconds <= seconds_max,
+            "{error_rate}: {}",
+            world.seconds
+        );
         assert_eq!(world.signal("error-rate").verdict(), SignalVerdict::Fail);
     }
 }
@@ -58,8 +65,8 @@ fn dead_old_instance_does_not_hide_a_canary_that_fails_less() {
         control,
         ..with(failing(0.08), Plan::default())
     };
-    assert_eq!(world.answer(), "rolled back at 500");
-    world.assert_has(finding!(Finding::Errors(Errors::Overall {
+    assert_eq!(world.run_to_verdict(), "rolled back at 500");
+    world.assert_reason(finding!(Finding::Errors(Errors::Overall {
         fault: Fault::Failure,
         ..
     })));
@@ -73,7 +80,7 @@ fn outage_of_both_releases_in_any_step_is_no_reason_for_a_rollback() {
         (world.canary, world.control) = (failing(0.2), failing(0.2));
         world.run(60);
         (world.canary, world.control) = (HEALTHY, HEALTHY);
-        assert_eq!(world.answer(), "done at 9000", "{start}");
+        assert_eq!(world.run_to_verdict(), "done at 9000", "{start}");
     }
 }
 
@@ -83,7 +90,7 @@ fn releases_that_both_fail_most_calls_are_held() {
         control: failing(0.7),
         ..with(failing(0.7), Plan::default())
     };
-    assert_eq!(world.answer(), "held at 5000");
+    assert_eq!(world.run_to_verdict(), "held at 5000");
 }
 
 #[test]
@@ -93,11 +100,11 @@ fn dead_canary_instance_holds_the_rollout_and_is_named() {
         ..HEALTHY
     };
     let mut world = with(canary, Plan::default());
-    assert_eq!(world.answer(), "held at 100");
-    world.assert_has(finding!(Finding::CanDrain(id) if id.as_str() == "v2-0"));
+    assert_eq!(world.run_to_verdict(), "held at 100");
+    world.assert_reason(finding!(Finding::SuggestDrain(id) if id.as_str() == "v2-0"));
     world.canary = HEALTHY;
     world.run_to_next_stage();
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
 }
 
 #[test]
@@ -106,7 +113,7 @@ fn client_errors_count_only_beyond_those_of_the_control() {
         client_errors,
         ..HEALTHY
     };
-    let answer = |canary, ignores: bool| {
+    let run_to_verdict = |canary, ignores: bool| {
         let plan = Plan {
             ignore: Vec::from_iter(ignores.then(|| "success-rate".into())),
             ..Plan::default()
@@ -115,28 +122,33 @@ fn client_errors_count_only_beyond_those_of_the_control() {
             control: not_found(0.1),
             ..with(not_found(canary), plan)
         };
-        (world.answer(), world.signal("success-rate").verdict())
+        (
+            world.run_to_verdict(),
+            world.signal("success-rate").verdict(),
+        )
     };
-    assert_eq!(answer(0.1, false).0, "done at 9000");
+    assert_eq!(run_to_verdict(0.1, false).0, "done at 9000");
     assert_eq!(
-        answer(1.0, false),
+        run_to_verdict(1.0, false),
         ("rolled back at 100".into(), SignalVerdict::Fail)
     );
-    assert_eq!(answer(1.0, true).0, "done at 9000");
+    assert_eq!(run_to_verdict(1.0, true).0, "done at 9000");
 }
 
 #[test]
 fn slower_release_is_rolled_back_unless_it_gets_fast_in_time() {
-    let mut world = with(taking(30.0), Plan::default());
-    assert_eq!(world.answer(), "rolled back at 5000");
-    world.assert_has(finding!(Finding::Mean(Mean::Beyond(Quantity::Latency, ms))
-        if (ms.canary() - 30.0).abs() < 0.05 && (ms.threshold() - 24.0).abs() < 0.05));
+    let mut world = with(with_latency(30.0), Plan::default());
+    assert_eq!(world.run_to_verdict(), "rolled back at 5000");
+    world.assert_reason(
+        finding!(Finding::Mean(Mean::ExceedsThreshold(Quantity::Latency, ms))
+        if (ms.canary() - 30.0).abs() < 0.05 && (ms.threshold() - 24.0).abs() < 0.05),
+    );
 
-    let mut world = with(taking(30.0), Plan::default());
+    let mut world = with(with_latency(30.0), Plan::default());
     world.run_to("progressing at 5000");
     world.run(200);
     world.canary = HEALTHY;
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
 }
 
 #[test]
@@ -144,11 +156,11 @@ fn slow_release_is_found_without_reported_latencies() {
     let mut world = World {
         requests_per_second: 40.0,
         reports_latencies: false,
-        ..with(taking(800.0), Plan::default())
+        ..with(with_latency(800.0), Plan::default())
     };
-    assert_eq!(world.answer(), "held at 100");
-    world.assert_has(
-        finding!(Finding::Mean(Mean::Beyond(Quantity::EstimatedLatency, ms))
+    assert_eq!(world.run_to_verdict(), "held at 100");
+    world.assert_reason(
+        finding!(Finding::Mean(Mean::ExceedsThreshold(Quantity::EstimatedLatency, ms))
         if (ms.canary() - 800.0).abs() < 0.05),
     );
 }
@@ -162,21 +174,21 @@ fn if_held_rollback_ends_a_rollout_that_would_be_held() {
             ..Plan::default()
         })
     };
-    assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_has(finding!(Finding::NoData(NoData::NoTraffic)));
+    assert_eq!(world.run_to_verdict(), "rolled back at 100");
+    world.assert_reason(finding!(Finding::NoData(NoData::NoTraffic)));
 }
 
 #[test]
 fn ignored_signal_keeps_its_metrics_and_is_named() {
     let mut world = with(
-        taking(30.0),
+        with_latency(30.0),
         Plan {
             ignore: vec!["latency".into()],
             ..Plan::default()
         },
     );
-    assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("The plan ignores latency");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
+    world.assert_message_contains("The plan ignores latency");
     assert!(world.signal("latency").metrics[0].canary() > 29.0);
 }
 
@@ -187,19 +199,19 @@ fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
         ..World::new(plan)
     };
     let mut world = idle(Plan::default());
-    assert_eq!(world.answer(), "held at 100");
+    assert_eq!(world.run_to_verdict(), "held at 100");
     assert_eq!(world.seconds, 306);
-    world.assert_has(finding!(Finding::NoData(NoData::NoTraffic)));
+    world.assert_reason(finding!(Finding::NoData(NoData::NoTraffic)));
     world.requests_per_second = 100.0;
     world.run_to_next_stage();
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
 
     let mut world = idle(Plan {
         if_no_data: IfNoData::Continue,
         ..Plan::default()
     });
-    assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("NOT judged");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
+    world.assert_message_contains("NOT judged");
 }
 
 #[test]
@@ -208,8 +220,8 @@ fn quiet_release_ships_and_its_verdict_says_how_little_is_known() {
         requests_per_second: 0.5,
         ..World::new(Plan::default())
     };
-    assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("0 of 150 calls failed, so the true rate may be up to 2.0%");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
+    world.assert_message_contains("0 of 150 calls failed, so the true rate may be up to 2.0%");
 }
 
 #[test]
@@ -219,17 +231,17 @@ fn canary_that_callers_do_not_reach_is_held_after_three_minutes() {
         ..HEALTHY
     };
     let mut world = with(canary, Plan::default());
-    assert_eq!(world.answer(), "held at 100");
+    assert_eq!(world.run_to_verdict(), "held at 100");
     assert_eq!(world.seconds, 201);
-    world.assert_has(finding!(Finding::BelowShare { .. }));
+    world.assert_reason(finding!(Finding::BelowShare { .. }));
 }
 
 #[test]
 fn canary_that_loses_all_instances_is_rolled_back() {
     let mut world = World::new(Plan::default());
     world.log.empty("v2");
-    assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_has(finding!(Finding::CanaryGone {
+    assert_eq!(world.run_to_verdict(), "rolled back at 100");
+    world.assert_reason(finding!(Finding::CanaryGone {
         has_instances: false,
         ..
     }));
@@ -239,14 +251,14 @@ fn canary_that_loses_all_instances_is_rolled_back() {
 fn bad_release_is_held_until_the_control_can_take_its_calls() {
     let mut world = with(failing(1.0), Plan::default());
     world.log.empty("v1");
-    assert_eq!(world.answer(), "held at 100");
-    world.assert_has(clause!(Clause::NoRollback(why)
+    assert_eq!(world.run_to_verdict(), "held at 100");
+    world.assert_reason(clause!(Clause::RollbackBlocked(why)
         if matches!(&why[..], [Clause::Text(rejection)]
             if rejection.starts_with("the calls of service s would go to v1"))));
     world.canary = HEALTHY;
     world.run(600);
     world.elect();
-    world.log.grow("s", "v1");
+    world.log.register_group("s", "v1");
     // A new leader first judges one interval, because the control may be the worse release.
     world.run(6);
     assert_eq!(world.stage(), "rolled back at 100");
@@ -261,14 +273,14 @@ fn report_only_holds_a_bad_release() {
             ..Plan::default()
         },
     );
-    assert_eq!(world.answer(), "held at 100");
-    world.assert_has(clause!(Clause::NoRollback(why) if *why == [Clause::ReportOnly]));
+    assert_eq!(world.run_to_verdict(), "held at 100");
+    world.assert_reason(clause!(Clause::RollbackBlocked(why) if *why == [Clause::ReportOnly]));
 }
 
 #[test]
 fn paused_rollout_makes_no_step_but_is_rolled_back() {
     let mut world = World::new(Plan::default());
-    world.log.steer(Action::Pause);
+    world.log.update_rollout(Action::Pause);
     world.run(1_800);
     assert_eq!(world.stage(), "paused at 100");
     world.canary = failing(1.0);
@@ -289,30 +301,30 @@ fn planned_pauses_come_when_a_step_has_passed() {
         ("paused at 500", Cause::PauseAt),
         ("paused at 5000", Cause::Check),
     ] {
-        assert_eq!(world.answer(), stage);
+        assert_eq!(world.run_to_verdict(), stage);
         assert_eq!(world.log.rollout().finding.cause, cause);
-        world.log.steer(Action::Resume);
+        world.log.update_rollout(Action::Resume);
     }
-    assert_eq!(world.answer(), "done at 5000");
+    assert_eq!(world.run_to_verdict(), "done at 5000");
 }
 
 #[test]
 fn bake_that_an_operator_ended_has_no_verdict() {
     let mut world = World::new(Plan::default());
-    (0..4).for_each(|_| world.log.steer(Action::Promote));
-    assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("no verdict");
+    (0..4).for_each(|_| world.log.update_rollout(Action::Promote));
+    assert_eq!(world.run_to_verdict(), "done at 9000");
+    world.assert_message_contains("no verdict");
 }
 
 #[test]
 fn one_bad_service_rolls_back_all_services() {
     let mut world = World {
         canary: failing(1.0),
-        ..World::of(&["s", "t", "u"], Plan::default())
+        ..World::with_services(&["s", "t", "u"], Plan::default())
     };
-    assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_has(clause!(Clause::Found(service, _) if service.as_str() == "s"));
-    world.assert_has(finding!(Finding::Errors(Errors::Overall {
+    assert_eq!(world.run_to_verdict(), "rolled back at 100");
+    world.assert_reason(clause!(Clause::Found(service, _) if service.as_str() == "s"));
+    world.assert_reason(finding!(Finding::Errors(Errors::Overall {
         fault: Fault::Failure,
         ..
     })));
@@ -332,9 +344,12 @@ fn calls_that_hang_only_under_full_load_roll_the_release_back() {
         ..World::new(Plan::default())
     };
     world.run_until(|world| world.stage() == "progressing at 9000");
-    world.canary = taking(15_000.0);
-    assert_eq!(world.answer(), "rolled back at 5000");
-    world.assert_has(finding!(Finding::Mean(Mean::Beyond(Quantity::InFlight, _))));
+    world.canary = with_latency(15_000.0);
+    assert_eq!(world.run_to_verdict(), "rolled back at 5000");
+    world.assert_reason(finding!(Finding::Mean(Mean::ExceedsThreshold(
+        Quantity::InFlight,
+        _
+    ))));
 }
 
 #[test]
@@ -347,9 +362,13 @@ fn canary_with_only_client_errors_is_held_even_if_the_control_has_mostly_such() 
         control: not_found(0.7),
         ..with(not_found(1.0), Plan::default())
     };
-    assert!(world.answer().starts_with("held"), "{}", world.stage());
-    world.assert_has(finding!(Finding::Errors(Errors::Overall {
-        fault: Fault::NoSuccess,
+    assert!(
+        world.run_to_verdict().starts_with("held"),
+        "{}",
+        world.stage()
+    );
+    world.assert_reason(finding!(Finding::Errors(Errors::Overall {
+        fault: Fault::Unsuccessful,
         ..
     })));
 }
@@ -359,12 +378,12 @@ fn canary_that_returns_before_the_control_is_not_rolled_back() {
     let mut world = World::new(Plan::default());
     world.log.empty("v1");
     world.log.empty("v2");
-    assert_eq!(world.answer(), "held at 100");
-    world.log.grow("s", "v2");
+    assert_eq!(world.run_to_verdict(), "held at 100");
+    world.log.register_group("s", "v2");
     world.run(5);
-    world.log.grow("s", "v1");
+    world.log.register_group("s", "v1");
     world.run_to_next_stage();
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
 }
 
 #[test]
@@ -377,8 +396,8 @@ fn unreachable_canary_is_rolled_back() {
         reports_unreachable: true,
         ..with(canary, Plan::default())
     };
-    assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_has(finding!(Finding::Errors(Errors::Unreachable(_))));
+    assert_eq!(world.run_to_verdict(), "rolled back at 100");
+    world.assert_reason(finding!(Finding::Errors(Errors::Unreachable(_))));
 }
 
 #[test]
@@ -393,5 +412,5 @@ fn drained_canary_is_held() {
             .log
             .adjust(&format!("v2-{number}"), Adjustment::Drain(None))
     });
-    assert_eq!(world.answer(), "held at 100");
+    assert_eq!(world.run_to_verdict(), "held at 100");
 }

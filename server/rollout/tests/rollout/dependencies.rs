@@ -1,6 +1,6 @@
 //! Tests of what a rollout does with the calls to dependencies.
 
-use trimtab_load::causes::Trouble;
+use trimtab_load::causes::AlarmSummary;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::finding::{Finding, Mean, Quantity};
 use trimtab_rollout::reason::Clause;
@@ -14,16 +14,16 @@ fn in_outage(is_dependency_changed: bool) -> World {
     world.run_to("progressing at 5000");
     world.run(60);
     if is_dependency_changed {
-        world.log.ship_by_hand("db");
+        world.log.deploy_manually("db");
     }
     world.shared_failures = |_| 0.7;
 
-    let trouble = Trouble {
+    let alarm = AlarmSummary {
         since_ms: world.log.now_ms,
         errors: 140,
         has_own_cause: false,
     };
-    world.troubled.insert("db".parse().unwrap(), trouble);
+    world.alarms.insert("db".parse().unwrap(), alarm);
     world
 }
 
@@ -52,7 +52,7 @@ fn rollout_waits_in_place_for_a_dependency_that_has_changed_and_then_ships() {
     world.shared_failures = |_| 0.0;
     world.run_to_next_stage();
     assert_eq!(world.stage(), "progressing at 9000", "{}", world.message());
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn rollout_steps_back_and_names_a_dependency_that_has_not_changed() {
         "{}",
         world.stage()
     );
-    world.assert_has(clause!(Clause::Dependency(cause, _) if cause.service.as_str() == "db"));
+    world.assert_reason(clause!(Clause::Dependency(cause, _) if cause.service.as_str() == "db"));
 }
 
 #[test]
@@ -89,8 +89,8 @@ fn worse_canary_is_rolled_back_while_a_dependency_fails() {
 }
 
 /// Runs a rollout whose control calls "db" once for each call. The canary makes `factor` such
-/// calls, and `fails` says whether they fail. It hides that from its own callers.
-fn with_outgoing_requests(factor: u64, fails: bool, is_verified: bool) -> World {
+/// calls, and `should_fail` says whether they fail. It hides that from its own callers.
+fn with_outgoing_requests(factor: u64, should_fail: bool, is_verified: bool) -> World {
     let mut world = World::new(Plan::default());
     world.are_callers_verified = is_verified;
     for _ in 0..3_600 {
@@ -103,7 +103,7 @@ fn with_outgoing_requests(factor: u64, fails: bool, is_verified: bool) -> World 
             "s/v2",
             "db",
             factor * requests,
-            u64::from(fails) * factor * requests,
+            u64::from(should_fail) * factor * requests,
         );
         world.run(1);
     }
@@ -112,16 +112,16 @@ fn with_outgoing_requests(factor: u64, fails: bool, is_verified: bool) -> World 
 
 #[test]
 fn reported_calls_of_a_release_feed_the_signal_of_outgoing_calls() {
-    for (factor, fails, expected) in [
+    for (factor, should_fail, expected) in [
         (10, false, Quantity::PerRequest("calls to db".into())),
         (1, true, Quantity::ErrorRate("calls to db".into())),
     ] {
-        let world = with_outgoing_requests(factor, fails, true);
+        let world = with_outgoing_requests(factor, should_fail, true);
         assert_eq!(world.log.rollout().state, State::RolledBack, "{expected:?}");
-        world.assert_has(finding!(Finding::Mean(Mean::Beyond(quantity, _))
+        world.assert_reason(finding!(Finding::Mean(Mean::ExceedsThreshold(quantity, _))
             if *quantity == expected));
     }
-    with_outgoing_requests(1, false, true).assert_says("outbound-requests");
+    with_outgoing_requests(1, false, true).assert_message_contains("outbound-requests");
 }
 
 #[test]

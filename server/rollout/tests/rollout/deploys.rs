@@ -93,7 +93,7 @@ fn deploy(team: &mut Team, name: &'static str, build: Build, flags: Flags) -> Li
 }
 
 /// A team whose job for green was cancelled after this many lines.
-fn cancelled_after(lines: usize) -> Team {
+fn canceled_after(lines: usize) -> Team {
     let mut team = Team::new("blue");
     team.install("green", Build::Good);
     Job::new("green", Flags::default()).run(&mut team, lines);
@@ -111,7 +111,7 @@ proptest! {
 #[test]
 fn rerun_finishes_a_job_cancelled_at_any_line() {
     for lines in 0..=7 {
-        let mut team = cancelled_after(lines);
+        let mut team = canceled_after(lines);
         assert_eq!(
             run_script(&mut team, "green", Flags::default()),
             Line::Succeeded,
@@ -139,7 +139,7 @@ fn second_canary_needs_replace() {
         (2, Some(GroupState::RolledBack)),
         (5, Some(GroupState::Active)),
     ] {
-        let mut team = cancelled_after(lines);
+        let mut team = canceled_after(lines);
         assert_eq!(
             deploy(&mut team, "v3", Build::Good, Flags::default()),
             Line::Failed
@@ -160,7 +160,7 @@ fn second_canary_needs_replace() {
 
 #[test]
 fn stale_job_needs_retry_until_every_process_is_new() {
-    let mut team = cancelled_after(6);
+    let mut team = canceled_after(6);
     team.restart_instance("blue");
     assert_eq!(
         run_script(&mut team, "blue", Flags::default()),
@@ -178,7 +178,7 @@ fn stale_job_needs_retry_until_every_process_is_new() {
 #[test]
 fn bad_build_under_a_reused_name_is_rolled_back() {
     for build in [Build::Bad, Build::BadAfterSwitch] {
-        let mut team = cancelled_after(6);
+        let mut team = canceled_after(6);
         deploy(&mut team, "blue", build, Flags::default());
         assert_eq!(team.state("blue"), Some(GroupState::RolledBack));
     }
@@ -186,7 +186,7 @@ fn bad_build_under_a_reused_name_is_rolled_back() {
 
 #[test]
 fn teardown_skips_the_next_build() {
-    let mut team = cancelled_after(6);
+    let mut team = canceled_after(6);
     team.install("blue", Build::Good);
 
     assert_eq!(
@@ -198,7 +198,7 @@ fn teardown_skips_the_next_build() {
 
 #[test]
 fn revived_release_stays_torn_down_until_it_is_deployed() {
-    let mut team = cancelled_after(7);
+    let mut team = canceled_after(7);
     team.restart_instance("blue");
     assert_eq!(team.state("blue"), Some(GroupState::TornDown));
 
@@ -210,7 +210,7 @@ fn revived_release_stays_torn_down_until_it_is_deployed() {
 
 #[test]
 fn stale_job_that_switches_back_fails_and_keeps_the_newer_release() {
-    let mut team = cancelled_after(6);
+    let mut team = canceled_after(6);
     let mut stale = Job::new("blue", Flags::default());
     stale.line = Line::Switch;
     stale.run(&mut team, 4);

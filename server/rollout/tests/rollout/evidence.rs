@@ -5,7 +5,7 @@ use trimtab_registry::command::Adjustment;
 use trimtab_rollout::finding::{Errors, Finding};
 
 use crate::findings::finding;
-use crate::world::{HEALTHY, Release, World, failing, taking};
+use crate::world::{HEALTHY, Release, World, failing, with_latency};
 
 fn with(canary: Release) -> World {
     World {
@@ -18,7 +18,7 @@ fn with(canary: Release) -> World {
 fn release_that_fails_and_is_then_not_reported_does_not_ship() {
     let silences: [fn(&mut World); 3] = [
         |world| world.requests_per_second = 0.0,
-        |world| world.replicas[1].is_silent = true,
+        |world| world.replicas[1].is_unresponsive = true,
         // Another caller has few calls, and these succeed.
         |world| (world.requests_per_second, world.canary) = (1.0, HEALTHY),
     ];
@@ -34,7 +34,7 @@ fn release_that_fails_and_is_then_not_reported_does_not_ship() {
         silence(&mut world);
         // After failures above the bake, it first steps back to the bake.
         let share = if fails_for > 0 { 5_000 } else { 9_000 };
-        assert_eq!(world.answer(), format!("held at {share}"));
+        assert_eq!(world.run_to_verdict(), format!("held at {share}"));
         assert!(world.signal("traffic").message.contains("are usual"));
         assert_eq!(
             world.signal("traffic").verdict(),
@@ -51,7 +51,7 @@ fn five_minutes_without_calls_only_delay_the_rollout() {
         world.requests_per_second = 0.0;
         world.run(300);
         world.requests_per_second = 20.0;
-        assert_eq!(world.answer(), "done at 9000");
+        assert_eq!(world.run_to_verdict(), "done at 9000");
         assert!(world.seconds >= 1_200, "{}", world.seconds);
     }
 }
@@ -68,7 +68,7 @@ fn calls_in_bursts_and_two_calls_a_second_are_no_silence() {
         requests_per_second: 2.0,
         ..World::new(Default::default())
     };
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
 }
 
 #[test]
@@ -84,10 +84,10 @@ fn failing_release_is_rolled_back_while_the_leader_changes_every_20_seconds() {
 #[test]
 fn first_failures_of_new_instances_are_tolerated_and_named() {
     let mut world = with(Release {
-        cold_failures: 3.0,
+        cold_start_failures: 3.0,
         ..HEALTHY
     });
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
     assert!(
         world
             .signal("error-rate")
@@ -103,12 +103,12 @@ fn release_ships_after_the_drain_of_its_faulty_instance() {
         ..HEALTHY
     });
     world.log.register("s", "v2", 4);
-    assert!(world.answer().starts_with("held"));
-    world.assert_has(
+    assert!(world.run_to_verdict().starts_with("held"));
+    world.assert_reason(
         finding!(Finding::Errors(Errors::InInstance { instance, zone, .. })
         if instance.as_str() == "v2-0" && zone == "z0"),
     );
-    world.assert_has(finding!(Finding::CanDrain(id) if id.as_str() == "v2-0"));
+    world.assert_reason(finding!(Finding::SuggestDrain(id) if id.as_str() == "v2-0"));
     world.log.adjust("v2-0", Adjustment::Drain(None));
     world.run_to_next_stage();
     world.run_to("done at 9000");
@@ -152,14 +152,14 @@ fn calls_during_a_drain_and_the_next_connect_are_no_failures() {
     world.canary.is_reached = false;
     world.run(3);
     world.canary = HEALTHY;
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
     assert_eq!(world.signal("error-rate").metrics[0].canary, Some(0.0));
 }
 
 #[test]
 fn steady_latencies_are_compared_exactly_wherever_their_buckets_end() {
     for control in (95..120).step_by(4).map(f64::from) {
-        for (factor, answer) in [
+        for (factor, run_to_verdict) in [
             (1.4, "rolled back at 5000"),
             (1.25, "rolled back at 5000"),
             (101.0 / 95.0, "done at 9000"),
@@ -167,13 +167,13 @@ fn steady_latencies_are_compared_exactly_wherever_their_buckets_end() {
         ] {
             let steady = |latency_ms| Release {
                 spread: 0.0,
-                ..taking(latency_ms)
+                ..with_latency(latency_ms)
             };
             let mut world = World {
                 canary: steady(control * factor),
                 ..World::small(3, steady(control))
             };
-            assert_eq!(world.answer(), answer, "{control} {factor}");
+            assert_eq!(world.run_to_verdict(), run_to_verdict, "{control} {factor}");
         }
     }
 }
@@ -183,7 +183,7 @@ fn one_pause_does_not_make_a_canary_slower() {
     let mut world = with(HEALTHY);
     world.run_to("progressing at 5000");
     world.run(560);
-    world.canary = taking(3_000.0);
+    world.canary = with_latency(3_000.0);
     world.run(2);
     world.canary = HEALTHY;
     // A pause can't be told from a recurring stall until it has left the five-minute window.
@@ -200,28 +200,28 @@ fn latency_that_open_streams_hide_is_not_judged() {
     let mut world = World {
         reports_latencies: false,
         control,
-        ..with(taking(200.0))
+        ..with(with_latency(200.0))
     };
-    assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("It has no result in latency and response-size");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
+    world.assert_message_contains("It has no result in latency and response-size");
     assert!(world.signal("latency").message.contains("open streams"));
 }
 
 #[test]
 fn reason_to_wait_has_the_threshold_that_the_canary_misses() {
-    let held = |fails| {
+    let held = |error_rate| {
         let mut world = World {
-            canary: failing(fails),
+            canary: failing(error_rate),
             ..World::small(3, failing(0.201))
         };
-        assert_eq!(world.answer(), "held at 5000");
+        assert_eq!(world.run_to_verdict(), "held at 5000");
         world
     };
-    held(0.24).assert_has(
+    held(0.24).assert_reason(
         finding!(Finding::Errors(Errors::AboveBakeLimit { limit, .. })
             if (0.22..0.23).contains(limit)),
     );
-    held(0.217).assert_has(finding!(Finding::Errors(Errors::NotProvenLow { .. })));
+    held(0.217).assert_reason(finding!(Finding::Errors(Errors::NotProvenLow { .. })));
 }
 
 #[test]
@@ -229,8 +229,8 @@ fn hold_for_capacity_names_the_missing_instances_and_the_autoscaler() {
     let mut world = with(HEALTHY);
     world.log.remove("v2-1", None);
     world.log.remove("v2-2", None);
-    assert_eq!(world.answer(), "held at 2500");
-    world.assert_says("2 ready instances are missing. An autoscaler");
+    assert_eq!(world.run_to_verdict(), "held at 2500");
+    world.assert_message_contains("2 ready instances are missing. An autoscaler");
 }
 
 /// The canary had calls in an earlier rollout, and still has their WebSockets.
@@ -240,5 +240,5 @@ fn streams_from_before_the_rollout_do_not_count_against_the_canary() {
         streams: 500.0,
         ..HEALTHY
     });
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
 }

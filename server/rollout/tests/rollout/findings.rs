@@ -4,7 +4,7 @@ use trimtab_proto::requests::Status;
 use trimtab_rollout::finding::{Caveat, Control, Errors, Finding, Mean, Quantity};
 use trimtab_rollout::reason::{Clause, Reason};
 
-use crate::run::End;
+use crate::run::Summary;
 
 /// A predicate on a `Reason`: whether it includes a finding that matches the pattern.
 macro_rules! finding {
@@ -45,21 +45,22 @@ pub(crate) enum Expected {
     Text(&'static str),
 }
 
-pub(crate) const ANY_LATENCY: Expected = Expected::Has(finding!(Finding::Mean(Mean::Beyond(
-    Quantity::Latency | Quantity::MethodLatency(_) | Quantity::Percentile(_),
-    _
-))));
+pub(crate) const ANY_LATENCY: Expected =
+    Expected::Has(finding!(Finding::Mean(Mean::ExceedsThreshold(
+        Quantity::Latency | Quantity::MethodLatency(_) | Quantity::Percentile(_),
+        _
+    ))));
 
 pub(crate) const NO_ROLLBACK_TO_FAILING_CONTROL: Expected =
-    Expected::Has(clause!(Clause::NoRollback(why)
+    Expected::Has(clause!(Clause::RollbackBlocked(why)
         if matches!(all(why)[..], [Finding::Control(Control::Unsuccessful(_))])));
 
 impl Expected {
-    pub(crate) fn matches(self, end: &End) -> bool {
-        let mut findings = all(&end.reason.clauses).into_iter();
+    pub(crate) fn matches(self, summary: &Summary) -> bool {
+        let mut findings = all(&summary.reason.clauses).into_iter();
         match self {
             Self::Any => true,
-            Self::Has(is_expected) => is_expected(&end.reason),
+            Self::Has(is_expected) => is_expected(&summary.reason),
             Self::ErrorStatus(name) => findings.any(|finding| match finding {
                 Finding::Errors(Errors::InMethod { status, .. }) => {
                     status.is_some_and(|status| status.to_string() == name)
@@ -78,13 +79,13 @@ impl Expected {
                     if method == name && *status == Some(Status::http(code)))
             }),
             Self::Drain(id) => findings.any(|finding| match finding {
-                Finding::CanDrain(instance)
+                Finding::SuggestDrain(instance)
                 | Finding::Mean(Mean::Caveat(Caveat::SlowInstance { instance, .. })) => {
                     instance.as_str() == id
                 }
                 _ => false,
             }),
-            Self::Text(text) => end.message.contains(text),
+            Self::Text(text) => summary.message.contains(text),
         }
     }
 }
@@ -92,7 +93,7 @@ impl Expected {
 pub(crate) fn all(clauses: &[Clause]) -> Vec<&Finding> {
     let findings = clauses.iter().flat_map(|clause| match clause {
         Clause::Found(_, findings) | Clause::AlsoFound(_, findings) => findings.iter().collect(),
-        Clause::NoStepBack(obstacles) | Clause::NoRollback(obstacles) => all(obstacles),
+        Clause::StepBackBlocked(blockers) | Clause::RollbackBlocked(blockers) => all(blockers),
         _ => Vec::new(),
     });
     findings.collect()

@@ -20,11 +20,14 @@ use trimtab_load::summary::median;
 use trimtab_registry::rollout::Plan;
 
 use self::outcome::{Outcome, run_plan};
-use self::service::{Effect, Fault, Place, Service};
+use self::service::{Effect, Fault, FaultLocation, Service};
 use crate::registry::bake_for;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/statistics.md");
-const HEAD: &str =
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../docs/internals/statistics.md"
+);
+const TABLE_HEADER: &str =
     "| calls/s, about | 0.1 | 1 | 10 | 100 | 1,000 | all |\n|---|--:|--:|--:|--:|--:|--:|\n";
 const COLUMNS: [Range<f64>; 6] = [
     0.0..0.3,
@@ -36,7 +39,7 @@ const COLUMNS: [Range<f64>; 6] = [
 ];
 
 /// No rule was tuned on these seeds.
-const SEEDS_OF_THE_DOCS: Range<u64> = 1_000_000..1_002_000;
+const DOCS_SEEDS: Range<u64> = 1_000_000..1_002_000;
 
 struct Rollout {
     seed: u64,
@@ -48,47 +51,47 @@ struct Rollout {
 struct Row(&'static str, fn(&Rollout) -> bool, Measure);
 
 enum Measure {
-    Part(fn(&Outcome) -> bool),
+    Fraction(fn(&Outcome) -> bool),
     Median(fn(&Outcome) -> Option<f64>),
 }
 
 #[rustfmt::skip]
 const ROWS: &[Row] = {
-    use Measure::{Median, Part};
+    use Measure::{Median, Fraction};
     &[
-        Row("any rollout: a move back does lasting harm", |_| true, Part(|outcome| outcome.harmful_move.is_some())),
-        Row("nothing is broken: ships without a hold", Rollout::has_no_trouble, Part(Outcome::has_shipped_without_a_hold)),
-        Row("nothing is broken: minutes until it ships", Rollout::has_no_trouble, Median(|outcome| outcome.end.shipped_at)),
-        Row("healthy release, whatever else is broken: rolled back", Rollout::has_healthy_release, Part(Outcome::is_rolled_back)),
-        Row("fails 30% or more from the start: ships", |rollout| rollout.fails(0.3..2.0), Part(Outcome::has_shipped)),
-        Row("fails 30% or more from the start: rolled back", |rollout| rollout.fails(0.3..2.0), Part(Outcome::is_rolled_back)),
-        Row("fails 30% or more from the start: harmed calls", |rollout| rollout.fails(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
-        Row("fails 2% to 30% from the start: ships", |rollout| rollout.fails(0.02..0.3), Part(Outcome::has_shipped)),
-        Row("slow from the start, also in bursts: ships", Rollout::is_slow, Part(Outcome::has_shipped)),
-        Row("slow from the start, only in bursts: ships", Rollout::is_slow_in_bursts, Part(Outcome::has_shipped)),
-        Row("overloads a shared dependency: ends with all calls", Rollout::overloads_dependency, Part(|outcome| outcome.end.shares.last() == Some(&100))),
-        Row("its fault begins later: ends with all calls", Rollout::breaks_later, Part(|outcome| outcome.end.shares.last() == Some(&100))),
-        Row("the control breaks: ships", Rollout::has_broken_control, Part(Outcome::has_shipped)),
+        Row("any rollout: a move back does lasting harm", |_| true, Fraction(|outcome| outcome.harmful_move.is_some())),
+        Row("nothing is broken: ships without a hold", Rollout::is_fault_free, Fraction(Outcome::has_shipped_without_a_hold)),
+        Row("nothing is broken: minutes until it ships", Rollout::is_fault_free, Median(|outcome| outcome.summary.shipped_at)),
+        Row("healthy release, whatever else is broken: rolled back", Rollout::has_healthy_release, Fraction(Outcome::is_rolled_back)),
+        Row("fails 30% or more from the start: ships", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::has_shipped)),
+        Row("fails 30% or more from the start: rolled back", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::is_rolled_back)),
+        Row("fails 30% or more from the start: harmed calls", |rollout| rollout.has_error_rate(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
+        Row("fails 2% to 30% from the start: ships", |rollout| rollout.has_error_rate(0.02..0.3), Fraction(Outcome::has_shipped)),
+        Row("slow from the start, also in bursts: ships", Rollout::is_slow, Fraction(Outcome::has_shipped)),
+        Row("slow from the start, only in bursts: ships", Rollout::is_slow_in_bursts, Fraction(Outcome::has_shipped)),
+        Row("overloads a shared dependency: ends with all calls", Rollout::overloads_dependency, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
+        Row("its fault begins later: ends with all calls", Rollout::breaks_later, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
+        Row("the control breaks: ships", Rollout::has_broken_control, Fraction(Outcome::has_shipped)),
     ]
 };
 
 impl Rollout {
-    fn place(&self) -> Option<Place> {
-        self.service.fault.as_ref().map(|fault| fault.place)
+    fn location(&self) -> Option<FaultLocation> {
+        self.service.fault.as_ref().map(|fault| fault.location)
     }
 
-    fn has_no_trouble(&self) -> bool {
-        self.place().is_none() && !self.outcome.was_overloaded
+    fn is_fault_free(&self) -> bool {
+        self.location().is_none() && !self.outcome.was_overloaded
     }
 
     fn has_broken_control(&self) -> bool {
-        self.place() == Some(Place::Control)
+        self.location() == Some(FaultLocation::Control)
     }
 
     fn has_healthy_release(&self) -> bool {
-        match self.place() {
-            Some(Place::Canary) => false,
-            Some(Place::Dependency { from_share }) => from_share == 0.0,
+        match self.location() {
+            Some(FaultLocation::Canary) => false,
+            Some(FaultLocation::Dependency { from_share }) => from_share == 0.0,
             _ => true,
         }
     }
@@ -98,19 +101,21 @@ impl Rollout {
         self.service
             .fault
             .as_ref()
-            .filter(|fault| fault.place == Place::Canary && fault.minutes.start == 0.0)
+            .filter(|fault| fault.location == FaultLocation::Canary && fault.minutes.start == 0.0)
     }
 
-    fn fails(&self, parts: Range<f64>) -> bool {
+    fn has_error_rate(&self, fractions: Range<f64>) -> bool {
         self.first_fault().is_some_and(|fault| match fault.effect {
-            Effect::Errors { part, .. } => parts.contains(&(part * fault.seconds / 60.0)),
-            Effect::Slowness(_) => false,
+            Effect::Errors { fraction, .. } => {
+                fractions.contains(&(fraction * fault.seconds / 60.0))
+            }
+            Effect::Slowdown(_) => false,
         })
     }
 
     fn is_slow(&self) -> bool {
         self.first_fault()
-            .is_some_and(|fault| matches!(fault.effect, Effect::Slowness(_)))
+            .is_some_and(|fault| matches!(fault.effect, Effect::Slowdown(_)))
     }
 
     fn is_slow_in_bursts(&self) -> bool {
@@ -118,11 +123,11 @@ impl Rollout {
     }
 
     fn overloads_dependency(&self) -> bool {
-        matches!(self.place(), Some(Place::Dependency { from_share }) if from_share > 0.0)
+        matches!(self.location(), Some(FaultLocation::Dependency { from_share }) if from_share > 0.0)
     }
 
     fn breaks_later(&self) -> bool {
-        self.place() == Some(Place::Canary) && self.first_fault().is_none()
+        self.location() == Some(FaultLocation::Canary) && self.first_fault().is_none()
     }
 }
 
@@ -140,18 +145,21 @@ fn run_all(seeds: Range<u64>, plan: &Plan) -> Vec<Rollout> {
 }
 
 fn table(rollouts: &[Rollout]) -> String {
-    let line = |Row(name, is_about, measure): &Row| {
+    let line = |Row(name, applies_to, measure): &Row| {
         let cells = COLUMNS.map(|rates| {
             let outcomes: Vec<&Outcome> = rollouts
                 .iter()
                 .filter(|rollout| {
-                    is_about(rollout) && rates.contains(&rollout.service.requests_per_second)
+                    applies_to(rollout) && rates.contains(&rollout.service.requests_per_second)
                 })
                 .map(|rollout| &rollout.outcome)
                 .collect();
             measure.cell(&outcomes)
         });
-        let count = rollouts.iter().filter(|rollout| is_about(rollout)).count();
+        let count = rollouts
+            .iter()
+            .filter(|rollout| applies_to(rollout))
+            .count();
         format!("| {name} ({count} rollouts) | {} |", cells.join(" | "))
     };
     ROWS.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -160,8 +168,8 @@ fn table(rollouts: &[Rollout]) -> String {
 impl Measure {
     fn cell(&self, outcomes: &[&Outcome]) -> String {
         match self {
-            Self::Part(holds) => {
-                let count = outcomes.iter().filter(|outcome| holds(outcome)).count();
+            Self::Fraction(predicate) => {
+                let count = outcomes.iter().filter(|outcome| predicate(outcome)).count();
                 format!("{:.1}%", 100.0 * count as f64 / outcomes.len() as f64)
             }
             Self::Median(value) => median(outcomes.iter().filter_map(|outcome| value(outcome)))
@@ -174,11 +182,11 @@ impl Measure {
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn table_in_the_docs_is_that_of_the_generated_services() {
-    let rollouts = run_all(SEEDS_OF_THE_DOCS, &Plan::default());
-    let scripts = run_all(SEEDS_OF_THE_DOCS, &bake_for(600));
+    let rollouts = run_all(DOCS_SEEDS, &Plan::default());
+    let scripts = run_all(DOCS_SEEDS, &bake_for(600));
 
-    compare_with_docs(HEAD, &table(&rollouts));
-    compare_with_docs(script::HEAD, &script::table(&rollouts, &scripts));
+    compare_with_docs(TABLE_HEADER, &table(&rollouts));
+    compare_with_docs(script::TABLE_HEADER, &script::table(&rollouts, &scripts));
     assert!(script::harmful_moves(&scripts) <= script::harmful_moves(&rollouts));
 }
 
@@ -209,6 +217,10 @@ fn print_each_rollout() {
     {
         println!("{seed} {service:.3?} {outcome:?}");
     }
-    println!("{HEAD}{}", table(&rollouts));
-    println!("\n{}{}", script::HEAD, script::table(&rollouts, &scripts));
+    println!("{TABLE_HEADER}{}", table(&rollouts));
+    println!(
+        "\n{}{}",
+        script::TABLE_HEADER,
+        script::table(&rollouts, &scripts)
+    );
 }

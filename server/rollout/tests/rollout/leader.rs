@@ -3,10 +3,10 @@
 use trimtab_registry::command::{Change, Command, Teardown};
 use trimtab_registry::rollout::{Action, Plan};
 
-use crate::world::{HEALTHY, Release, World, taking};
+use crate::world::{HEALTHY, Release, World, with_latency};
 
 /// The calls to the canary that the current step has judged.
-fn judged_requests(world: &World) -> u64 {
+fn analyzed_requests(world: &World) -> u64 {
     let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
     checkpoint.services[0]
         .analysis
@@ -15,7 +15,7 @@ fn judged_requests(world: &World) -> u64 {
         .canary_requests
 }
 
-fn in_the_bake() -> World {
+fn baking_world() -> World {
     let mut world = World::new(Plan::default());
     world.run_until(|world| world.stage() == "progressing at 5000");
     world
@@ -23,7 +23,7 @@ fn in_the_bake() -> World {
 
 #[test]
 fn new_leader_loses_at_most_a_minute_of_the_bake() {
-    let mut world = in_the_bake();
+    let mut world = baking_world();
     world.run(290);
     world.elect();
     let time = 290 + world.run_to_next_stage();
@@ -32,7 +32,7 @@ fn new_leader_loses_at_most_a_minute_of_the_bake() {
 
 #[test]
 fn new_leader_fills_the_window_of_latencies_before_the_step_passes() {
-    let mut world = in_the_bake();
+    let mut world = baking_world();
     world.run(590);
     world.elect();
     assert_eq!(world.run_to_next_stage(), 301);
@@ -41,7 +41,7 @@ fn new_leader_fills_the_window_of_latencies_before_the_step_passes() {
 #[test]
 fn new_leader_keeps_the_evidence_and_the_hold() {
     let canary = Release {
-        fails: 0.06,
+        error_rate: 0.06,
         ..HEALTHY
     };
     let mut world = World {
@@ -63,13 +63,13 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
     assert!(before > 0 && evidence(&world) >= before, "{before}");
 
     let mut world = World {
-        canary: taking(30.0),
+        canary: with_latency(30.0),
         ..World::new(Plan {
             report_only: true,
             ..Plan::default()
         })
     };
-    assert_eq!(world.answer(), "held at 5000");
+    assert_eq!(world.run_to_verdict(), "held at 5000");
     world.elect();
     for _ in 0..300 {
         world.run(1);
@@ -79,17 +79,17 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
 
 #[test]
 fn calls_count_once_when_a_replica_restarts_or_misses_a_poll() {
-    let mut world = in_the_bake();
+    let mut world = baking_world();
     world.run(51);
-    assert_eq!(judged_requests(&world), 2_500);
+    assert_eq!(analyzed_requests(&world), 2_500);
     world.replicas[1].restart();
     world.run(15);
-    assert_eq!(judged_requests(&world), 3_000);
-    world.replicas[1].is_silent = true;
+    assert_eq!(analyzed_requests(&world), 3_000);
+    world.replicas[1].is_unresponsive = true;
     world.run(5);
-    world.replicas[1].is_silent = false;
+    world.replicas[1].is_unresponsive = false;
     world.run(10);
-    assert_eq!(judged_requests(&world), 3_250);
+    assert_eq!(analyzed_requests(&world), 3_250);
 }
 
 #[test]
@@ -97,9 +97,9 @@ fn intervals_are_left_out_only_if_the_silent_replica_had_most_callers() {
     for (replica, seconds) in [(0, 41), (1, 66)] {
         let mut world = World::new(Plan::default());
         world.run(20);
-        world.replicas[replica].is_silent = true;
+        world.replicas[replica].is_unresponsive = true;
         world.run(20);
-        world.replicas[replica].is_silent = false;
+        world.replicas[replica].is_unresponsive = false;
         assert_eq!(20 + world.run_to_next_stage(), seconds, "{replica}");
     }
 }
@@ -110,7 +110,7 @@ fn control_is_torn_down_when_its_time_is_over_whichever_replica_leads() {
         teardown_after_seconds: Some(600),
         ..Plan::default()
     });
-    world.log.steer(Action::PromoteAll);
+    world.log.update_rollout(Action::PromoteAll);
     world.run(330);
     world.elect();
     let time = 330 + world.run_until(|world| !world.teardowns.is_empty());
@@ -134,17 +134,17 @@ fn teardown_timer_skips_a_build_installed_under_the_old_name() {
         teardown_after_seconds: Some(60),
         ..Plan::default()
     });
-    world.log.steer(Action::PromoteAll);
+    world.log.update_rollout(Action::PromoteAll);
     world.log.register("s", "v1", 0);
 
     world.run_until(|world| !world.teardowns.is_empty() || !world.log.rollout().is_open());
     assert!(world.teardowns.is_empty());
-    world.assert_says("SKIPPED s v1");
+    world.assert_message_contains("SKIPPED s v1");
 }
 
 #[test]
 fn step_begins_when_eureka_callers_follow() {
-    let mut world = in_the_bake();
+    let mut world = baking_world();
     let service = world.log.rollout().canaries[0].service.clone();
     world
         .controller

@@ -13,14 +13,14 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::SignalVerdict::{self, Fail, Inconclusive, Pass, Skipped};
 use trimtab_registry::instance::Metadata;
 use trimtab_registry::rollout::{Plan, State};
-use trimtab_rollout::Judge;
-use trimtab_rollout::finding::{Finding, NoData, ScrapeProblem};
+use trimtab_rollout::Analyzer;
+use trimtab_rollout::finding::{Finding, NoData, ScrapeFailure};
 use trimtab_rollout::reason::Clause;
 
 use crate::findings::Expected::Has;
 use crate::findings::finding;
 use crate::registry::Log;
-use crate::run::{End, Run};
+use crate::run::{Run, Summary};
 
 /// What an instance counts in one interval.
 #[derive(Clone, Copy)]
@@ -35,7 +35,7 @@ struct Work {
     threads: f64,
 }
 
-const USUAL: Work = Work {
+const BASELINE: Work = Work {
     requests: 100.0,
     failed: 0.0,
     seconds: 1.0,
@@ -43,12 +43,15 @@ const USUAL: Work = Work {
     compiler: 0.0,
     threads: 30.0,
 };
-const COSTLY: Work = Work { cpu: 0.4, ..USUAL };
+const EXPENSIVE: Work = Work {
+    cpu: 0.4,
+    ..BASELINE
+};
 
 /// A bake of 20 intervals, with two instances of each release.
 struct Bake {
     log: Log,
-    judge: Judge,
+    analyzer: Analyzer,
     now: Duration,
     totals: BTreeMap<String, [f64; 5]>,
     reported: ServiceLoad,
@@ -58,8 +61,8 @@ struct Bake {
 fn with_metrics(instances: usize) -> Log {
     let mut log = Log::new(&[], instances);
     log.metadata = Metadata::new([("trimtab.metrics".into(), "/metrics".into())].into()).unwrap();
-    log.grow("s", "v1");
-    log.grow("s", "v2");
+    log.register_group("s", "v1");
+    log.register_group("s", "v2");
     log
 }
 
@@ -76,10 +79,10 @@ impl Bake {
             counters: counters.iter().map(|text| (*text).to_owned()).collect(),
             ..Plan::default()
         });
-        let judge = Judge::new(&log.rollout(), &History::default());
+        let analyzer = Analyzer::new(&log.rollout(), &History::default());
         Bake {
             log,
-            judge,
+            analyzer,
             now: Duration::ZERO,
             totals: BTreeMap::new(),
             reported: ServiceLoad::default(),
@@ -92,7 +95,7 @@ impl Bake {
         for _ in 0..intervals {
             self.now += Duration::from_secs(5);
             for (target, work) in self
-                .judge
+                .analyzer
                 .scrape_targets(registry, &rollout)
                 .iter()
                 .zip(work)
@@ -127,9 +130,9 @@ impl Bake {
                     );
                     parser.feed(text.as_bytes()).unwrap();
                 }
-                self.judge.add_scrape(target, self.now, parser.finish());
+                self.analyzer.add_scrape(target, self.now, parser.finish());
             }
-            self.judge.add(
+            self.analyzer.add(
                 registry,
                 &rollout,
                 std::slice::from_ref(&self.reported),
@@ -153,9 +156,9 @@ impl Bake {
     }
 
     #[track_caller]
-    fn assert(&mut self, name: &str, answer: SignalVerdict, text: &str) -> &mut Bake {
+    fn assert(&mut self, name: &str, verdict: SignalVerdict, text: &str) -> &mut Bake {
         let signals = self
-            .judge
+            .analyzer
             .checkpoint()
             .services
             .remove(0)
@@ -164,7 +167,7 @@ impl Bake {
             .signals;
         let signal = signals.iter().find(|signal| signal.name == name).unwrap();
         assert!(
-            signal.verdict() == answer && signal.message.contains(text),
+            signal.verdict() == verdict && signal.message.contains(text),
             "{signal:?}"
         );
         self
@@ -172,26 +175,26 @@ impl Bake {
 }
 
 fn canary(work: Work) -> [Option<Work>; 4] {
-    [work, work, USUAL, USUAL].map(Some)
+    [work, work, BASELINE, BASELINE].map(Some)
 }
 
 #[test]
 fn failures_that_only_a_few_callers_see_still_roll_back() {
     Bake::start()
         .with_callers(10, [0, 5])
-        .run(20, canary(USUAL))
+        .run(20, canary(BASELINE))
         .assert("error-rate", Fail, "50.00%");
 }
 
 #[test]
 fn failures_that_no_caller_reports_roll_back() {
-    let fails = Work {
+    let error_rate = Work {
         requests: 80.0,
         failed: 20.0,
-        ..USUAL
+        ..BASELINE
     };
     Bake::start()
-        .run(20, canary(fails))
+        .run(20, canary(error_rate))
         .assert("error-rate", Fail, "500 for /b")
         .assert("error-rate", Fail, "from the metrics of the instances");
 }
@@ -200,18 +203,18 @@ fn failures_that_no_caller_reports_roll_back() {
 fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
     let slow = Work {
         seconds: 2.0,
-        ..USUAL
+        ..BASELINE
     };
-    for (work, answer) in [(USUAL, Pass), (slow, Fail)] {
+    for (work, verdict) in [(BASELINE, Pass), (slow, Fail)] {
         Bake::start()
             .with_callers(200, [0, 0])
             .run(25, canary(work))
-            .assert("latency", answer, "from the metrics of the instances");
+            .assert("latency", verdict, "from the metrics of the instances");
     }
     let one_route_fails = Work {
         requests: 99.0,
         failed: 1.0,
-        ..USUAL
+        ..BASELINE
     };
     Bake::start()
         .with_callers(200, [0, 2])
@@ -222,7 +225,7 @@ fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
 #[test]
 fn calls_of_only_one_release_are_not_compared() {
     Bake::start()
-        .run(25, [Some(USUAL), Some(USUAL), None, None])
+        .run(25, [Some(BASELINE), Some(BASELINE), None, None])
         .assert("error-rate", Inconclusive, "v2 had 0 calls")
         .assert("traffic", Inconclusive, "v1-1 cannot be read");
 }
@@ -230,9 +233,9 @@ fn calls_of_only_one_release_are_not_compared() {
 #[test]
 fn instance_that_stops_answering_makes_the_step_wait() {
     let mut bake = Bake::start();
-    bake.run(25, canary(USUAL))
+    bake.run(25, canary(BASELINE))
         .assert("cpu", Pass, "")
-        .run(3, [None, Some(USUAL), Some(USUAL), Some(USUAL)]);
+        .run(3, [None, Some(BASELINE), Some(BASELINE), Some(BASELINE)]);
     bake.assert("traffic", Inconclusive, "v2-0 cannot be read");
 }
 
@@ -241,11 +244,11 @@ fn calls_are_not_judged_if_the_counters_of_the_canary_keep_falling() {
     let crashed = Work {
         requests: -50.0,
         cpu: -0.05,
-        ..USUAL
+        ..BASELINE
     };
     let mut bake = Bake::start();
     for _ in 0..12 {
-        bake.run(1, canary(USUAL)).run(1, canary(crashed));
+        bake.run(1, canary(BASELINE)).run(1, canary(crashed));
     }
     bake.assert("traffic", Skipped, "are not known");
 }
@@ -255,30 +258,42 @@ fn one_instance_whose_counters_fall_is_left_out() {
     Bake::start()
         .run(
             25,
-            [COSTLY, COSTLY, USUAL, Work { cpu: -1.0, ..USUAL }].map(Some),
+            [
+                EXPENSIVE,
+                EXPENSIVE,
+                BASELINE,
+                Work {
+                    cpu: -1.0,
+                    ..BASELINE
+                },
+            ]
+            .map(Some),
         )
         .assert("cpu", Fail, "CPU time");
 }
 
 #[test]
 fn counter_is_worse_only_in_its_direction() {
-    let idle = Work { cpu: 0.0, ..USUAL };
-    for (rule, work, answer) in [
+    let idle = Work {
+        cpu: 0.0,
+        ..BASELINE
+    };
+    for (rule, work, verdict) in [
         ("must-not-fall", idle, Fail),
-        ("must-not-fall", COSTLY, Pass),
+        ("must-not-fall", EXPENSIVE, Pass),
         ("must-not-rise", idle, Pass),
-        ("must-not-rise", COSTLY, Fail),
+        ("must-not-rise", EXPENSIVE, Fail),
     ] {
         Bake::with_counters(&[&format!("{rule}=process_cpu_seconds_total")])
             .run(25, canary(work))
-            .assert("counters", answer, "");
+            .assert("counters", verdict, "");
     }
 }
 
 #[test]
 fn counter_that_no_release_has_does_not_pass() {
     Bake::with_counters(&["must-not-fall=orders_total"])
-        .run(25, canary(USUAL))
+        .run(25, canary(BASELINE))
         .assert("counters", Skipped, "neither release has that counter");
 }
 
@@ -286,10 +301,10 @@ fn counter_that_no_release_has_does_not_pass() {
 fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
     let full = canary(Work {
         threads: 80.0,
-        ..USUAL
+        ..BASELINE
     });
     Bake::start()
-        .run(15, canary(USUAL))
+        .run(15, canary(BASELINE))
         .run(10, full)
         .assert("resource-growth", Inconclusive, "threads")
         .run(7, full)
@@ -300,7 +315,7 @@ fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
 
 #[test]
 fn compiling_jvm_may_be_slower_only_by_its_extra_cpu_time() {
-    for (compiler, seconds, answer, text) in [
+    for (compiler, seconds, verdict, text) in [
         (0.2, 1.4, Skipped, "still compiles"),
         (0.2, 2.0, Fail, "The threshold is 15.0 ms"),
         (0.0, 1.4, Fail, "The threshold is 12.0 ms"),
@@ -311,16 +326,16 @@ fn compiling_jvm_may_be_slower_only_by_its_extra_cpu_time() {
                 canary(Work {
                     compiler,
                     seconds,
-                    ..COSTLY
+                    ..EXPENSIVE
                 }),
             )
-            .assert("latency", answer, text);
+            .assert("latency", verdict, text);
     }
 }
 
 /// A rollout with 20 calls a second that no caller reports. The canary counts the part `counted` of
 /// its calls. Without that part, its scrapes fail.
-fn without_reports(counted: Option<f64>, seed: u64) -> End {
+fn without_reports(counted: Option<f64>, seed: u64) -> Summary {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut served = BTreeMap::<String, u64>::new();
     let run = Run::start(with_metrics(3), Plan::default(), 0, |_, _| {
@@ -334,7 +349,7 @@ fn without_reports(counted: Option<f64>, seed: u64) -> End {
             *served.entry(id).or_default() += u64::from(is_counted);
         }
         for target in run
-            .judge
+            .analyzer
             .scrape_targets(&run.log.registry, &run.log.rollout())
         {
             let (id, mut parser) = (target.instance.id().as_str(), Parser::default());
@@ -345,7 +360,7 @@ fn without_reports(counted: Option<f64>, seed: u64) -> End {
                 None if id.starts_with("v2") => Err(ScrapeError::Timeout),
                 _ => parser.finish(),
             };
-            (run.judge).add_scrape(&target, Duration::from_millis(run.log.now_ms), result);
+            (run.analyzer).add_scrape(&target, Duration::from_millis(run.log.now_ms), result);
         }
         ServiceLoad::default()
     })
@@ -355,28 +370,31 @@ fn without_reports(counted: Option<f64>, seed: u64) -> End {
 fn canary_that_cannot_be_observed_or_loses_calls_is_held_at_its_first_step() {
     let below_share = Has(finding!(Finding::BelowShare { .. }));
     let unreadable = Has(finding!(Finding::NoData(
-        NoData::Scrape(ScrapeProblem::Unreadable(..))
-            | NoData::UnusableCounts(None | Some(ScrapeProblem::Unreadable(..)))
+        NoData::Scrape(ScrapeFailure::Unreadable(..))
+            | NoData::UnusableCounts(None | Some(ScrapeFailure::Unreadable(..)))
     )));
-    let suggests_if_no_data = |end: &End| {
-        finding!(Finding::NoData(NoData::NoTrafficSource(_)))(&end.reason)
-            || end.reason.clauses.contains(&Clause::BaselineRequired)
+    let suggests_if_no_data = |summary: &Summary| {
+        finding!(Finding::NoData(NoData::NoTrafficSource(_)))(&summary.reason)
+            || summary.reason.clauses.contains(&Clause::BaselineRequired)
     };
 
     for seed in 0..10 {
         for (counted, expected) in [(Some(0.7), below_share), (None, unreadable)] {
-            let end = without_reports(counted, seed);
+            let summary = without_reports(counted, seed);
             assert_eq!(
-                (end.state, end.shares.last()),
+                (summary.state, summary.shares.last()),
                 (State::Held, Some(&1)),
-                "{end:?}"
+                "{summary:?}"
             );
             assert!(
-                expected.matches(&end) && !suggests_if_no_data(&end),
-                "{end:?}"
+                expected.matches(&summary) && !suggests_if_no_data(&summary),
+                "{summary:?}"
             );
         }
-        let end = without_reports(Some(1.0), seed);
-        assert!(end.state == State::Completed && !end.was_held(), "{end:?}");
+        let summary = without_reports(Some(1.0), seed);
+        assert!(
+            summary.state == State::Completed && !summary.was_held(),
+            "{summary:?}"
+        );
     }
 }

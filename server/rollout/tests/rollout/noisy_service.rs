@@ -15,7 +15,7 @@ use trimtab_registry::rollout::Plan;
 
 use crate::cases::normal;
 use crate::registry::Log;
-use crate::run::{End, Moment, Run};
+use crate::run::{Moment, Run, Summary};
 
 const INTERVALS_PER_HOUR: f64 = 720.0;
 const INSTANCES: usize = 10;
@@ -31,20 +31,20 @@ static METHODS: LazyLock<Vec<String>> =
 pub(crate) struct Case {
     /// The further part of the calls that fail. It gets the canary's share and the minute, and
     /// returns the parts of the canary and the control.
-    pub(crate) fails: fn(f64, f64) -> [f64; 2],
+    pub(crate) error_rate: fn(f64, f64) -> [f64; 2],
     pub(crate) slowdown: f64,
     pub(crate) reports_latencies: bool,
-    pub(crate) names_instances: bool,
+    pub(crate) reports_instances: bool,
     /// The minute until which a rollout that has shipped is still simulated.
-    pub(crate) watched_until: f64,
+    pub(crate) monitored_until: f64,
 }
 
 pub(crate) const IDENTICAL: Case = Case {
-    fails: |_, _| [0.0; 2],
+    error_rate: |_, _| [0.0; 2],
     slowdown: 1.0,
     reports_latencies: true,
-    names_instances: true,
-    watched_until: 45.0,
+    reports_instances: true,
+    monitored_until: 45.0,
 };
 
 /// About 0.1 % of its calls fail. Twice an hour a dependency fails, and each instance hangs every
@@ -76,8 +76,8 @@ impl Episode {
 }
 
 impl Service {
-    /// `requests` and `fails` are those of the canary and the control.
-    fn interval(&mut self, log: &Log, requests: [f64; 2], fails: [f64; 2]) -> ServiceLoad {
+    /// `requests` and `error_rate` are those of the canary and the control.
+    fn interval(&mut self, log: &Log, requests: [f64; 2], error_rate: [f64; 2]) -> ServiceLoad {
         self.drift = 0.96 * self.drift + self.random.random_range(-0.15..0.15);
         let outage = self.outage.advance(&mut self.random, 2.0, (0.02, 0.5));
         let succeeds = (1.0 - 0.001 * self.drift.exp()) * (1.0 - outage);
@@ -100,10 +100,10 @@ impl Service {
                 let errors = binomial(
                     random,
                     requests,
-                    1.0 - succeeds * (1.0 - hang) * (1.0 - fails[side]),
+                    1.0 - succeeds * (1.0 - hang) * (1.0 - error_rate[side]),
                 );
                 (load.requests, load.errors) = (load.requests + requests, load.errors + errors);
-                if requests > 0 && self.case.names_instances {
+                if requests > 0 && self.case.reports_instances {
                     named.insert(
                         instance.id().clone(),
                         Load {
@@ -187,8 +187,8 @@ fn binomial(random: &mut SmallRng, requests: u64, probability: f64) -> u64 {
 }
 
 /// Runs a rollout with the default plan. Also returns the calls that the release has made fail or
-/// slower, until the minute `watched_until`.
-pub(crate) fn run(case: Case, requests_per_second: f64, seed: u64) -> (End, f64) {
+/// slower, until the minute `monitored_until`.
+pub(crate) fn run(case: Case, requests_per_second: f64, seed: u64) -> (Summary, f64) {
     let mut service = Service {
         random: SmallRng::seed_from_u64(seed),
         case,
@@ -199,19 +199,19 @@ pub(crate) fn run(case: Case, requests_per_second: f64, seed: u64) -> (End, f64)
     let mut harmed = 0.0;
     let mut interval = |log: &Log, Moment { share, minute, .. }| {
         let requests = [share, 1.0 - share].map(|share| 5.0 * requests_per_second * share);
-        let fails = (case.fails)(share, minute);
-        if minute < case.watched_until {
-            harmed +=
-                requests[0] * fails[0].max((case.slowdown > 1.0).into()) + requests[1] * fails[1];
+        let error_rate = (case.error_rate)(share, minute);
+        if minute < case.monitored_until {
+            harmed += requests[0] * error_rate[0].max((case.slowdown > 1.0).into())
+                + requests[1] * error_rate[1];
         }
-        service.interval(log, requests, fails)
+        service.interval(log, requests, error_rate)
     };
-    let end = Run::start(
+    let summary = Run::start(
         Log::new(&["s"], INSTANCES),
         Plan::default(),
         240,
         &mut interval,
     )
-    .finish(case.watched_until, |run, at| interval(&run.log, at));
-    (end, harmed)
+    .finish(case.monitored_until, |run, at| interval(&run.log, at));
+    (summary, harmed)
 }

@@ -6,22 +6,22 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_registry::rollout::{IfNoData, Plan, State};
-use trimtab_rollout::finding::{Finding, Mean, NoData, Quantity, QueryProblem};
+use trimtab_rollout::finding::{Finding, Mean, NoData, Quantity, QueryError};
 use trimtab_rollout::{Queries, Query, QueryTarget, check_queries};
 
 use crate::findings::Expected::{self, Any, Has, Text};
 use crate::findings::finding;
 use crate::registry::Log;
-use crate::run::{End, Run};
+use crate::run::{Run, Summary};
 
 const PROMQL: &str =
     r#"sum(increase(paid{service="{{service}}",release="{{release}}"}[{{window}}]))"#;
 const MINUTE: Duration = Duration::from_secs(60);
 
-type Answer = Result<[Option<f64>; 2], String>;
+type QueryResult = Result<[Option<f64>; 2], String>;
 
-/// Also returns the windows that were asked for. `answer` gets two noisy values near 1.
-fn run(must_not_fall: bool, answer: fn([f64; 2]) -> Answer) -> (End, Vec<QueryTarget>) {
+/// Also returns the windows that were asked for. `respond` gets two noisy values near 1.
+fn run(must_not_fall: bool, respond: fn([f64; 2]) -> QueryResult) -> (Summary, Vec<QueryTarget>) {
     let query = Query::new(PROMQL, MINUTE, must_not_fall).unwrap();
     let queries = Queries::from([("paid".to_owned(), query)]);
     let plan = Plan {
@@ -29,38 +29,45 @@ fn run(must_not_fall: bool, answer: fn([f64; 2]) -> Answer) -> (End, Vec<QueryTa
         if_no_data: IfNoData::Continue,
         ..Plan::default()
     };
-    let (mut random, mut asked) = (SmallRng::seed_from_u64(1), Vec::new());
+    let (mut random, mut requested) = (SmallRng::seed_from_u64(1), Vec::new());
     let run = Run::start(Log::new(&["s"], 3), plan, 0, |_, _| ServiceLoad::default());
-    let end = run.finish(0.0, |run, _| {
-        for target in (run.judge).due_queries(&run.log.rollout(), &queries, run.log.now_ms) {
+    let summary = run.finish(0.0, |run, _| {
+        for target in (run.analyzer).due_queries(&run.log.rollout(), &queries, run.log.now_ms) {
             let values = [(); 2].map(|()| random.random_range(0.7..1.3));
-            run.judge.add_answer(&target, answer(values));
-            asked.push(target);
+            run.analyzer.add_query_result(&target, respond(values));
+            requested.push(target);
         }
         ServiceLoad::default()
     });
-    (end, asked)
+    (summary, requested)
 }
 
 #[track_caller]
-fn assert_ends(end: &End, state: State, share: u32, expected: Expected) {
-    let highest = end.shares.iter().max();
-    assert_eq!((end.state, highest), (state, Some(&share)), "{end:?}");
-    assert!(expected.matches(end), "{end:?}");
+fn assert_outcome(summary: &Summary, state: State, share: u32, expected: Expected) {
+    let highest = summary.shares.iter().max();
+    assert_eq!(
+        (summary.state, highest),
+        (state, Some(&share)),
+        "{summary:?}"
+    );
+    assert!(expected.matches(summary), "{summary:?}");
 }
 
 #[test]
 fn equal_values_pass_and_their_windows_do_not_overlap() {
-    let (end, asked) = run(true, |values| Ok(values.map(Some)));
-    assert_ends(&end, State::Completed, 100, Text("queries"));
-    assert!(!end.message.contains("no result in queries"), "{end:?}");
-    assert!(asked.len() >= 10);
+    let (summary, requested) = run(true, |values| Ok(values.map(Some)));
+    assert_outcome(&summary, State::Completed, 100, Text("queries"));
     assert!(
-        asked
+        !summary.message.contains("no result in queries"),
+        "{summary:?}"
+    );
+    assert!(requested.len() >= 10);
+    assert!(
+        requested
             .windows(2)
             .all(|pair| pair[1].at_ms >= pair[0].at_ms + 60_000)
     );
-    let promql = asked[0].requests.clone().map(|(_, promql)| promql);
+    let promql = requested[0].requests.clone().map(|(_, promql)| promql);
     let expected = ["v2", "v1"]
         .map(|group| format!(r#"sum(increase(paid{{service="s",release="{group}"}}[60s]))"#));
     assert_eq!(promql, expected);
@@ -68,46 +75,47 @@ fn equal_values_pass_and_their_windows_do_not_overlap() {
 
 #[test]
 fn value_is_worse_only_in_the_direction_of_its_query() {
-    let falls: fn([f64; 2]) -> Answer = |[_, control]| Ok([Some(0.0), Some(control)]);
-    let rises: fn([f64; 2]) -> Answer = |[canary, control]| Ok([Some(3.0 * canary), Some(control)]);
-    let is_zero = finding!(Finding::Mean(Mean::Beyond(Quantity::Query(name), metric))
+    let falls: fn([f64; 2]) -> QueryResult = |[_, control]| Ok([Some(0.0), Some(control)]);
+    let rises: fn([f64; 2]) -> QueryResult =
+        |[canary, control]| Ok([Some(3.0 * canary), Some(control)]);
+    let is_zero = finding!(Finding::Mean(Mean::ExceedsThreshold(Quantity::Query(name), metric))
         if name == "paid" && metric.canary == Some(0.0));
-    let exceeds_threshold = finding!(Finding::Mean(Mean::Beyond(Quantity::Query(name), _))
+    let exceeds_threshold = finding!(Finding::Mean(Mean::ExceedsThreshold(Quantity::Query(name), _))
         if name == "paid");
-    assert_ends(&run(true, falls).0, State::RolledBack, 50, Has(is_zero));
-    assert_ends(
+    assert_outcome(&run(true, falls).0, State::RolledBack, 50, Has(is_zero));
+    assert_outcome(
         &run(false, rises).0,
         State::RolledBack,
         50,
         Has(exceeds_threshold),
     );
-    assert_ends(&run(false, falls).0, State::Completed, 100, Any);
-    assert_ends(&run(true, rises).0, State::Completed, 100, Any);
+    assert_outcome(&run(false, falls).0, State::Completed, 100, Any);
+    assert_outcome(&run(true, rises).0, State::Completed, 100, Any);
 }
 
 #[test]
 fn query_that_fails_holds_the_rollout_at_a_low_share() {
-    let (end, _) = run(true, |_| Err("no such function".to_owned()));
-    let failed = finding!(Finding::NoData(NoData::Query(name, QueryProblem::Failed(error)))
+    let (summary, _) = run(true, |_| Err("no such function".to_owned()));
+    let failed = finding!(Finding::NoData(NoData::Query(name, QueryError::Failed(error)))
         if name == "paid" && error == "no such function");
-    assert_ends(&end, State::Held, 5, Has(failed));
+    assert_outcome(&summary, State::Held, 5, Has(failed));
 }
 
 #[test]
 fn query_that_returns_nothing_does_not_pass() {
-    let (end, _) = run(true, |[_, control]| Ok([None, Some(control)]));
-    let is_empty = finding!(Finding::NoData(NoData::Query(name, QueryProblem::Empty(group)))
+    let (summary, _) = run(true, |[_, control]| Ok([None, Some(control)]));
+    let is_empty = finding!(Finding::NoData(NoData::Query(name, QueryError::Empty(group)))
         if name == "paid" && group.as_str() == "v2");
-    assert_ends(&end, State::Held, 50, Has(is_empty));
+    assert_outcome(&summary, State::Held, 50, Has(is_empty));
 }
 
 #[test]
 fn zero_for_both_releases_passes_only_if_the_value_must_not_rise() {
-    let zeros: fn([f64; 2]) -> Answer = |_| Ok([Some(0.0); 2]);
-    let cannot_fall = finding!(Finding::NoData(NoData::Query(name, QueryProblem::CannotFall))
+    let zeros: fn([f64; 2]) -> QueryResult = |_| Ok([Some(0.0); 2]);
+    let cannot_fall = finding!(Finding::NoData(NoData::Query(name, QueryError::CannotFall))
         if name == "paid");
-    assert_ends(&run(true, zeros).0, State::Held, 50, Has(cannot_fall));
-    assert_ends(&run(false, zeros).0, State::Completed, 100, Any);
+    assert_outcome(&run(true, zeros).0, State::Held, 50, Has(cannot_fall));
+    assert_outcome(&run(false, zeros).0, State::Completed, 100, Any);
 }
 
 #[test]

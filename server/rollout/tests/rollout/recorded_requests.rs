@@ -27,18 +27,18 @@ use crate::findings::Expected::{self, ErrorStatus, Has, StatusIn};
 use crate::findings::{ANY_LATENCY, all, finding};
 use crate::registry::Log;
 use crate::responses::Caller;
-use crate::run::{End, Moment, Run};
+use crate::run::{Moment, Run, Summary};
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
+const DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
 
 /// What the rollback of each bad release must name.
 const CAUSES: [(&str, Expected); 6] = [
     ("bad-aiohttp-route", StatusIn("GET /invoices/*", 404)),
-    ("bad-express-redirect", Has(names_sso_method)),
+    ("bad-express-redirect", Has(mentions_sso_method)),
     (
         "bad-axios-garbage",
         Has(
-            finding!(Finding::Response(Response::Lost { method, feature, .. })
+            finding!(Finding::Response(Response::MissingFeature { method, feature, .. })
                 if method == "GET /rates" && feature.starts_with("field ")),
         ),
     ),
@@ -46,11 +46,11 @@ const CAUSES: [(&str, Expected); 6] = [
     (
         "bad-flask-cors",
         Has(finding!(
-            Finding::Response(Response::Lost { method, feature, lacking: Some(lacking), .. })
+            Finding::Response(Response::MissingFeature { method, feature, missing: Some(missing), .. })
                 if method == "GET /public/widget"
                     && feature == "header access-control-allow-origin"
-                    && lacking.control <= 0.005
-                    && lacking.canary >= 0.995
+                    && missing.control <= 0.005
+                    && missing.canary >= 0.995
         )),
     ),
     ("bad-uvicorn-upload", ErrorStatus("503")),
@@ -70,7 +70,7 @@ fn each_recorded_release_gets_its_verdict_with_20_seeds() {
     check(20);
 }
 
-fn names_sso_method(reason: &Reason) -> bool {
+fn mentions_sso_method(reason: &Reason) -> bool {
     let is_sso = |method: &str| method.starts_with("GET /auth/sso");
     all(&reason.clauses)
         .into_iter()
@@ -85,7 +85,7 @@ fn names_sso_method(reason: &Reason) -> bool {
 
 fn check(seeds: u64) {
     let (mut problems, mut files) = (Vec::new(), 0);
-    for entry in fs::read_dir(FOLDER).unwrap() {
+    for entry in fs::read_dir(DATA_DIR).unwrap() {
         let entry = entry.unwrap();
         let (name, minutes) = (
             entry.file_name().into_string().unwrap(),
@@ -93,17 +93,17 @@ fn check(seeds: u64) {
         );
         let cause = CAUSES.iter().find(|(file, _)| name.starts_with(file));
         assert_eq!(cause.is_some(), name.starts_with("bad-"), "{name}");
-        let ends: Vec<End> = (0..seeds)
+        let summaries: Vec<Summary> = (0..seeds)
             .into_par_iter()
             .map(|seed| run(&minutes, seed))
             .collect();
         println!(
             "{:5.1} min  {name}",
-            median(ends.iter().map(|end| end.minute)).unwrap()
+            median(summaries.iter().map(|summary| summary.minute)).unwrap()
         );
-        let wrong = Vec::from_iter(ends.iter().filter(|end| match cause {
-            Some((_, cause)) => end.state != State::RolledBack || !cause.matches(end),
-            None => end.state != State::Completed || end.was_held(),
+        let wrong = Vec::from_iter(summaries.iter().filter(|summary| match cause {
+            Some((_, cause)) => summary.state != State::RolledBack || !cause.matches(summary),
+            None => summary.state != State::Completed || summary.was_held(),
         }));
         // This release fails 0.36 % of its calls, which is within the margin of the bake's proof.
         // It ships in about one of five rollouts.
@@ -121,7 +121,7 @@ fn check(seeds: u64) {
 }
 
 /// Draws the calls of both releases from the same minute, because the load of the machine changed.
-fn run(minutes: &[Minute], seed: u64) -> End {
+fn run(minutes: &[Minute], seed: u64) -> Summary {
     let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
     let mut sampling = SmallRng::seed_from_u64(!seed);
     let mut interval = |log: &Log, at: Moment| {
@@ -162,11 +162,19 @@ fn read(path: &Path) -> Vec<Minute> {
     let text = io::read_to_string(GzDecoder::new(File::open(path).unwrap())).unwrap();
     let mut minutes = BTreeMap::<u64, Minute>::new();
     for line in text.lines().skip(1) {
-        let [second, instance, method, status, end, ms, bytes, features] =
-            Vec::from_iter(line.split('\t')).try_into().unwrap();
+        let [
+            second,
+            instance,
+            method,
+            status,
+            completion,
+            ms,
+            bytes,
+            features,
+        ] = Vec::from_iter(line.split('\t')).try_into().unwrap();
         let number = |text: &str| text.parse::<u64>().unwrap();
         let row = Row {
-            status: match end {
+            status: match completion {
                 "whole" => Status::http(number(status) as u16),
                 _ => Status::BROKEN,
             },

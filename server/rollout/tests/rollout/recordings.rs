@@ -21,18 +21,18 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{SignalResult, SignalVerdict};
 use trimtab_registry::instance::{Capacity, Metadata};
 use trimtab_registry::rollout::{IfNoData, Plan};
-use trimtab_rollout::Judge;
+use trimtab_rollout::Analyzer;
 
 use crate::registry::Log;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/recordings");
+const DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/recordings");
 
 /// The scrapes before the bake.
 const EARLIER_STEPS: usize = 36;
 
 #[test]
 fn each_recorded_release_gets_its_verdict() {
-    let cases = fs::read_to_string(format!("{FOLDER}/cases.tsv")).unwrap();
+    let cases = fs::read_to_string(format!("{DATA_DIR}/cases.tsv")).unwrap();
     let cases = Vec::from_iter(cases.lines().skip(1));
     let wrong: Vec<String> = cases
         .into_par_iter()
@@ -46,12 +46,12 @@ fn each_recorded_release_gets_its_verdict() {
                     SignalVerdict::Inconclusive | SignalVerdict::Fail
                 ) && signal.name != ignored
             });
-            let is_right = match required {
+            let is_correct = match required {
                 "shipped" | "known limit" => stopping.is_empty(),
-                "stopped" => stopping.iter().any(|signal| is_of_rule(signal, rule)),
+                "stopped" => stopping.iter().any(|signal| matches_rule(signal, rule)),
                 other => panic!("{other} is no verdict"),
             };
-            (!is_right).then(|| {
+            (!is_correct).then(|| {
                 format!(
                     "{case}: {:?}",
                     Vec::from_iter(stopping.iter().map(|signal| &signal.message))
@@ -89,7 +89,7 @@ fn verdict_says_why_the_cpu_is_not_judged() {
     }
 }
 
-fn is_of_rule(signal: &SignalResult, rule: &str) -> bool {
+fn matches_rule(signal: &SignalResult, rule: &str) -> bool {
     let is_over = |name: &str| {
         signal
             .metrics
@@ -114,7 +114,7 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
     log.metadata = Metadata::new([("trimtab.metrics".into(), "/metrics".into())].into()).unwrap();
     for (group, count) in [("v1", recordings[1].len()), ("v2", recordings[0].len())] {
         (log.instances, log.capacity) = (count, Capacity::new(300 / count as u32).unwrap());
-        log.grow("s", group);
+        log.register_group("s", group);
     }
     let end = recordings.iter().flatten().map(Vec::len).min().unwrap();
     log.start(Plan {
@@ -126,30 +126,30 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
         ..Plan::default()
     });
     let rollout = log.rollout();
-    let mut judge = Judge::new(&rollout, &History::default());
+    let mut analyzer = Analyzer::new(&rollout, &History::default());
     for row in EARLIER_STEPS..end {
         let at = Duration::from_secs(5 * row as u64);
-        for target in judge.scrape_targets(&log.registry, &rollout) {
+        for target in analyzer.scrape_targets(&log.registry, &rollout) {
             let (group, number) = target.instance.id().as_str().split_once('-').unwrap();
             let text = recordings[usize::from(group == "v1")][number.parse::<usize>().unwrap()]
                 .get(row)
                 .unwrap();
             let mut parser = Parser::new(Vec::new(), target.counters.clone());
             parser.feed(text.as_bytes()).unwrap();
-            judge.add_scrape(
+            analyzer.add_scrape(
                 &target,
                 at,
                 parser.finish().map_err(|_| ScrapeError::Timeout),
             );
         }
-        judge.add(
+        analyzer.add(
             &log.registry,
             &rollout,
             &[ServiceLoad::default()],
             at.as_millis() as u64,
         );
     }
-    judge
+    analyzer
         .checkpoint()
         .services
         .remove(0)
@@ -160,7 +160,7 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
 
 fn scrapes(name: &str) -> Vec<String> {
     let text = io::read_to_string(GzDecoder::new(
-        File::open(format!("{FOLDER}/{name}.tsv.gz")).unwrap(),
+        File::open(format!("{DATA_DIR}/{name}.tsv.gz")).unwrap(),
     ))
     .unwrap();
     let mut rows = text

@@ -15,7 +15,7 @@ use trimtab_registry::rollout::{Action, Plan, Rollout};
 use trimtab_registry::route::BasisPoints;
 use trimtab_registry::state::Registry;
 
-use crate::promises;
+use crate::guarantees;
 
 #[derive(Clone)]
 pub(crate) struct Log {
@@ -43,8 +43,8 @@ impl Log {
             status: DeclaredStatus::Ready,
         };
         for service in services {
-            log.grow(service, "v1");
-            log.grow(service, "v2");
+            log.register_group(service, "v1");
+            log.register_group(service, "v2");
         }
         log
     }
@@ -77,7 +77,7 @@ impl Log {
         let applied = self.registry.apply(Position { index, term }, command);
         let outcome = applied.outcome?;
         if let Some(before) = before {
-            promises::check(&self.registry, &before, &self.rollout());
+            guarantees::check(&self.registry, &before, &self.rollout());
         }
         Ok(outcome)
     }
@@ -93,7 +93,7 @@ impl Log {
         own.map(|instance| &**instance).collect()
     }
 
-    pub(crate) fn grow(&mut self, service: &str, group: &str) {
+    pub(crate) fn register_group(&mut self, service: &str, group: &str) {
         (0..self.instances).for_each(|number| self.register(service, group, number));
     }
 
@@ -155,9 +155,9 @@ impl Log {
     }
 
     /// Registers v1 and v2 of a further service, and gives v2 all calls.
-    pub(crate) fn ship_by_hand(&mut self, service: &str) {
-        self.grow(service, "v1");
-        self.grow(service, "v2");
+    pub(crate) fn deploy_manually(&mut self, service: &str) {
+        self.register_group(service, "v1");
+        self.register_group(service, "v2");
         self.shift(service, Target::SwitchTo("v2".parse().unwrap()));
     }
 
@@ -199,7 +199,7 @@ impl Log {
         self.apply(&Command::Shift(Shift { shifts, change }));
     }
 
-    pub(crate) fn steer(&mut self, action: Action) {
+    pub(crate) fn update_rollout(&mut self, action: Action) {
         self.apply(&Command::UpdateRollout(UpdateRollout {
             service: "s".parse().unwrap(),
             action,
@@ -212,7 +212,7 @@ impl Log {
     }
 
     pub(crate) fn rollout(&self) -> Arc<Rollout> {
-        let mut rollouts = self.registry.rollouts().of_service(&"s".parse().unwrap());
+        let mut rollouts = self.registry.rollouts().for_service(&"s".parse().unwrap());
         Arc::clone(rollouts.next().unwrap())
     }
 }

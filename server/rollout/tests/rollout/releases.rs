@@ -15,9 +15,9 @@ use trimtab_proto::requests::Status;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Plan, State};
 
-use crate::cases::{Call, Case, MEDIAN_MS, Verdict, bad, healthy, normal, shared};
+use crate::cases::{Case, MEDIAN_MS, Request, Verdict, bad, healthy, normal, shared};
 use crate::registry::Log;
-use crate::run::{End, Moment, Run};
+use crate::run::{Moment, Run, Summary};
 
 const SEEDS: u64 = 5;
 
@@ -48,13 +48,17 @@ fn each_release_gets_its_verdict_with_20_seeds() {
 fn check(cases: &[Case], seeds: u64) {
     let mut problems = Vec::new();
     for case in cases {
-        let ends: Vec<End> = (0..seeds)
+        let summaries: Vec<Summary> = (0..seeds)
             .into_par_iter()
             .map(|seed| run(case, seed))
             .collect();
-        let minutes = median(ends.iter().map(|end| end.minute)).unwrap();
+        let minutes = median(summaries.iter().map(|summary| summary.minute)).unwrap();
         println!("{minutes:5.1} min  {}", case.name);
-        let wrong = Vec::from_iter(ends.iter().filter(|end| !is_right(case, end)));
+        let wrong = Vec::from_iter(
+            summaries
+                .iter()
+                .filter(|summary| !is_correct(case, summary)),
+        );
         // This method has only about 12 calls to each release in the bake.
         let allowed = if case.name.contains("0.2% of the calls") {
             seeds.div_ceil(10) as usize
@@ -76,16 +80,18 @@ fn check(cases: &[Case], seeds: u64) {
     assert!(problems.is_empty(), "{problems:#?}");
 }
 
-fn is_right(case: &Case, end: &End) -> bool {
+fn is_correct(case: &Case, summary: &Summary) -> bool {
     let has_state = match case.verdict {
-        Verdict::Shipped => end.state == State::Completed && !end.is_held_before_shipping(),
-        Verdict::Held(share) => end.state == State::Held && end.shares.last() == Some(&share),
-        Verdict::RolledBack(_) => end.state == State::RolledBack,
+        Verdict::Shipped => summary.state == State::Completed && !summary.is_held_before_shipping(),
+        Verdict::Held(share) => {
+            summary.state == State::Held && summary.shares.last() == Some(&share)
+        }
+        Verdict::RolledBack(_) => summary.state == State::RolledBack,
     };
-    has_state && case.expected.matches(end) && (case.also)(end)
+    has_state && case.expected.matches(summary) && (case.extra_check)(summary)
 }
 
-fn run(case: &Case, seed: u64) -> End {
+fn run(case: &Case, seed: u64) -> Summary {
     let mut service = Service {
         case,
         random: SmallRng::seed_from_u64(seed),
@@ -99,7 +105,9 @@ fn run(case: &Case, seed: u64) -> End {
     Run::start(log, plan, case.seconds_before, |log, at| {
         service.interval(log, at)
     })
-    .finish(case.watched_until, |run, at| service.interval(&run.log, at))
+    .finish(case.monitored_until, |run, at| {
+        service.interval(&run.log, at)
+    })
 }
 
 /// The keys begin with whether they are about the canary.
@@ -129,7 +137,7 @@ impl Service<'_> {
                 .earlier_requests
                 .entry((is_canary, instance))
                 .or_default();
-            let mut call = Call {
+            let mut request = Request {
                 at,
                 draw,
                 is_canary,
@@ -145,24 +153,24 @@ impl Service<'_> {
                 bytes: 300,
             };
             *earlier_requests += 1;
-            (case.change)(&mut call);
-            let is_canary = call.is_canary;
-            let Some(status) = call.status else {
+            (case.change)(&mut request);
+            let is_canary = request.is_canary;
+            let Some(status) = request.status else {
                 *self.open.entry(is_canary).or_default() += 1;
                 continue;
             };
             let sums = Sums {
                 requests: 1,
-                micros: (1e3 * call.ms) as u64,
-                body_micros: (1e3 * call.body_ms) as u64,
-                bytes: call.bytes,
+                micros: (1e3 * request.ms) as u64,
+                body_micros: (1e3 * request.body_ms) as u64,
+                bytes: request.bytes,
             };
-            let set = call.bucket.map(|bucket| (bucket % 10) as u8);
-            let instance = instances[usize::from(is_canary)][call.instance];
+            let set = request.bucket.map(|bucket| (bucket % 10) as u8);
+            let instance = instances[usize::from(is_canary)][request.instance];
             count(
                 &mut load,
                 instance,
-                &format!("GET /m{}", call.method),
+                &format!("GET /m{}", request.method),
                 Row { status, set, sums },
             );
         }
@@ -190,22 +198,22 @@ pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str
         .entry(Some(group.clone()))
         .or_default()
         .add(method, row);
-    let of_group = service.groups.entry(Some(group.clone())).or_default();
-    of_group.sticky_requests += row.set.map_or(0, |_| row.sums.requests);
+    let group_load = service.groups.entry(Some(group.clone())).or_default();
+    group_load.sticky_requests += row.set.map_or(0, |_| row.sums.requests);
     if row.is_success() {
         let each = latency / row.sums.requests as u32;
-        (0..row.sums.requests).for_each(|_| of_group.latencies.count(each));
+        (0..row.sums.requests).for_each(|_| group_load.latencies.count(each));
     }
     let instances = service.instances.entry(group.clone()).or_default();
-    let call = Load::from_status(row.status, row.sums.requests);
+    let request = Load::from_status(row.status, row.sums.requests);
     for sum in [
         instances.entry(instance.id().clone()).or_default(),
-        of_group,
+        group_load,
     ] {
-        sum.requests += call.requests;
-        sum.errors += call.errors;
-        sum.client_errors += call.client_errors;
-        sum.redirects += call.redirects;
+        sum.requests += request.requests;
+        sum.errors += request.errors;
+        sum.client_errors += request.client_errors;
+        sum.redirects += request.redirects;
         sum.latency_total += latency * u32::from(row.is_success());
     }
 }

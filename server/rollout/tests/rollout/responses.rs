@@ -7,7 +7,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_client_core::response_features::{Features, Sampler};
 use trimtab_load::rate::Fault;
-use trimtab_load::samples::Sampled;
+use trimtab_load::samples::SampleKey;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
@@ -22,9 +22,9 @@ use crate::findings::Expected::{self, Any, Drain, Has, Text};
 use crate::findings::{NO_ROLLBACK_TO_FAILING_CONTROL, all, clause, finding};
 use crate::registry::Log;
 use crate::releases::count;
-use crate::run::{End, Moment, Run};
+use crate::run::{Moment, Run, Summary};
 
-const USUAL: [&str; 5] = [
+const BASELINE: [&str; 5] = [
     "type json",
     "header etag",
     "utf-8",
@@ -33,7 +33,7 @@ const USUAL: [&str; 5] = [
 ];
 
 /// One call to a service with three methods, and three instances of each release.
-struct Call {
+struct Request {
     at: Moment,
     is_canary: bool,
     instance: usize,
@@ -76,23 +76,23 @@ impl Caller {
             && self.sampler.wants(kind, is_canary, now, random)
             && let Some(comparison) = self.sampler.compare(kind, is_canary, &features())
         {
-            let sampled = Sampled {
+            let sample_key = SampleKey {
                 method: method.to_owned(),
                 status: row.status,
                 set: row.set,
                 instance: Some(instance.id().clone()),
                 has_fields: comparison.has_fields,
                 is_compressed: comparison.is_compressed,
-                lost: comparison.lost,
+                missing_features: comparison.missing,
             };
             let samples = load.samples.entry(Some(instance.group().clone()));
-            samples.or_default().add(sampled, 1);
+            samples.or_default().add(sample_key, 1);
         }
     }
 }
 
-impl Call {
-    fn lose_if(&mut self, condition: bool, prefix: &str) {
+impl Request {
+    fn drop_features_if(&mut self, condition: bool, prefix: &str) {
         (self.features).retain(|name| !condition || !name.starts_with(prefix));
     }
 
@@ -114,7 +114,7 @@ impl Call {
     }
 }
 
-fn run(requests_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Call)) -> End {
+fn run(requests_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Request)) -> Summary {
     run_with_elections(requests_per_second, ignore, seed, change, |_| false)
 }
 
@@ -122,14 +122,14 @@ fn run_with_elections(
     requests_per_second: u32,
     ignore: &[&str],
     seed: u64,
-    change: fn(&mut Call),
+    change: fn(&mut Request),
     is_election: fn(Moment) -> bool,
-) -> End {
+) -> Summary {
     let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
     let mut interval = |log: &Log, at: Moment| {
         let (mut load, instances) = (ServiceLoad::default(), [log.group("v1"), log.group("v2")]);
         for _ in 0..5 * requests_per_second {
-            let mut call = Call {
+            let mut request = Request {
                 at,
                 is_canary: random.random_bool(at.share),
                 instance: random.random_range(0..3),
@@ -144,13 +144,15 @@ fn run_with_elections(
                     },
                     ..Row::default()
                 },
-                features: USUAL.to_vec(),
+                features: BASELINE.to_vec(),
                 is_compressed: false,
             };
-            change(&mut call);
-            let instance = instances[usize::from(call.is_canary)][call.instance];
-            let called = (instance, call.method, call.row);
-            caller.report((&mut load, at), called, random.random(), || call.features());
+            change(&mut request);
+            let instance = instances[usize::from(request.is_canary)][request.instance];
+            let called = (instance, request.method, request.row);
+            caller.report((&mut load, at), called, random.random(), || {
+                request.features()
+            });
         }
         load
     };
@@ -168,204 +170,228 @@ fn run_with_elections(
 
 /// Each of some seeds must end in this state, for the expected reason.
 #[track_caller]
-fn check(ignore: &[&str], state: State, expected: Expected, change: fn(&mut Call)) -> Vec<End> {
-    let ends = Vec::from_iter((0..3).map(|seed| run(20, ignore, seed, change)));
+fn check(
+    ignore: &[&str],
+    state: State,
+    expected: Expected,
+    change: fn(&mut Request),
+) -> Vec<Summary> {
+    let summaries = Vec::from_iter((0..3).map(|seed| run(20, ignore, seed, change)));
     println!(
         "{:.1} min: {}",
-        median(ends.iter().map(|end| end.minute)).unwrap(),
-        ends[0].message
+        median(summaries.iter().map(|summary| summary.minute)).unwrap(),
+        summaries[0].message
     );
-    for end in &ends {
-        assert!(end.state == state && expected.matches(end), "{end:?}");
-        assert!(state != State::Completed || !end.was_held(), "{end:?}");
+    for summary in &summaries {
+        assert!(
+            summary.state == state && expected.matches(summary),
+            "{summary:?}"
+        );
+        assert!(
+            state != State::Completed || !summary.was_held(),
+            "{summary:?}"
+        );
     }
-    ends
+    summaries
 }
 
 /// Each seed must be rolled back for a lost feature. Both arguments are prefixes.
 #[track_caller]
-fn check_lost(in_method: &str, lost: &str, change: fn(&mut Call)) {
-    let is_expected = finding!(Finding::Response(Response::Lost { method, feature, .. })
+fn check_missing_feature(in_method: &str, lost: &str, change: fn(&mut Request)) {
+    let is_expected = finding!(Finding::Response(Response::MissingFeature { method, feature, .. })
         if method.starts_with(in_method) && feature.starts_with(lost));
-    for end in check(&[], State::RolledBack, Any, change) {
-        assert!(is_expected(&end.reason), "{end:?}");
+    for summary in check(&[], State::RolledBack, Any, change) {
+        assert!(is_expected(&summary.reason), "{summary:?}");
     }
 }
 
 #[test]
 fn lost_header_is_named_with_its_method_before_the_bake() {
     let expected = Has(finding!(
-        Finding::Response(Response::Lost { method, feature, lacking: Some(lacking), .. })
+        Finding::Response(Response::MissingFeature { method, feature, missing: Some(missing), .. })
             if method == "GET /b"
                 && feature == "header etag"
-                && lacking.control <= 0.005
-                && lacking.canary >= 0.995
+                && missing.control <= 0.005
+                && missing.canary >= 0.995
     ));
-    let ends = check(&[], State::RolledBack, expected, |call| {
-        call.lose_if(call.is_canary && call.method == "GET /b", "header");
+    let summaries = check(&[], State::RolledBack, expected, |request| {
+        request.drop_features_if(request.is_canary && request.method == "GET /b", "header");
     });
-    assert!(ends.iter().all(|end| !end.shares.contains(&50)), "{ends:?}");
-    let hint = Finding::CanIgnore {
+    assert!(
+        summaries
+            .iter()
+            .all(|summary| !summary.shares.contains(&50)),
+        "{summaries:?}"
+    );
+    let hint = Finding::SuggestIgnore {
         signal: "responses",
         detail: Some("header etag".to_owned()),
     };
-    assert_eq!(all(&ends[0].reason.clauses).pop(), Some(&hint));
+    assert_eq!(all(&summaries[0].reason.clauses).pop(), Some(&hint));
 }
 
 #[test]
 fn errors_with_the_status_200_are_rolled_back() {
-    check_lost("GET /", "field ", |call| {
-        call.lose_if(call.is_canary && call.draws[0] < 0.3, "field");
+    check_missing_feature("GET /", "field ", |request| {
+        request.drop_features_if(request.is_canary && request.draws[0] < 0.3, "field");
     });
 }
 
 #[test]
 fn fast_errors_with_the_status_200_are_rolled_back_although_the_control_fails_2_percent() {
-    check_lost("GET /", "field ", |call| {
-        if call.is_canary && call.draws[0] < 0.3 {
-            call.lose_if(true, "field");
-            call.row.sums.micros = 500;
-        } else if !call.is_canary && call.draws[0] < 0.02 {
-            call.row.status = Status::http(500);
+    check_missing_feature("GET /", "field ", |request| {
+        if request.is_canary && request.draws[0] < 0.3 {
+            request.drop_features_if(true, "field");
+            request.row.sums.micros = 500;
+        } else if !request.is_canary && request.draws[0] < 0.02 {
+            request.row.status = Status::http(500);
         }
     });
 }
 
 #[test]
 fn lost_trait_causes_no_rollback_to_a_control_that_fails_often() {
-    check(&[], State::Held, NO_ROLLBACK_TO_FAILING_CONTROL, |call| {
-        // At a lower share, the canary has too few calls to prove that the control is worse.
-        call.lose_if(call.is_canary && call.at.share > 0.2, "header");
-        if !call.is_canary && call.draws[0] < 0.2 {
-            call.row.status = Status::http(500);
-        }
-    });
+    check(
+        &[],
+        State::Held,
+        NO_ROLLBACK_TO_FAILING_CONTROL,
+        |request| {
+            // At a lower share, the canary has too few calls to prove that the control is worse.
+            request.drop_features_if(request.is_canary && request.at.share > 0.2, "header");
+            if !request.is_canary && request.draws[0] < 0.2 {
+                request.row.status = Status::http(500);
+            }
+        },
+    );
 }
 
 /// A migration breaks the control during the bake. It then answers as GraphQL does. Returns whether
 /// this call is one of those.
-fn break_control(call: &mut Call) -> bool {
-    let is_broken = !call.is_canary && call.at.minute > 7.0;
+fn break_control(request: &mut Request) -> bool {
+    let is_broken = !request.is_canary && request.at.minute > 7.0;
     if is_broken {
-        call.lose_if(true, "field");
-        call.features.push("field errors");
+        request.drop_features_if(true, "field");
+        request.features.push("field errors");
     }
     is_broken
 }
 
 #[test]
 fn errors_of_a_broken_control_do_not_become_its_usual_responses() {
-    check(&[], State::Completed, Text("responses"), |call| {
-        break_control(call);
+    check(&[], State::Completed, Text("responses"), |request| {
+        break_control(request);
     });
 }
 
 #[test]
 fn canary_is_not_rolled_back_to_a_control_that_sends_errors_with_the_status_200() {
-    let expected = Has(clause!(Clause::NoRollback(why)
-        if matches!(all(why)[..], [Finding::Control(Control::Lost { feature, .. })]
+    let expected = Has(clause!(Clause::RollbackBlocked(why)
+        if matches!(all(why)[..], [Finding::Control(Control::MissingFeature { feature, .. })]
             if feature.starts_with("field "))));
-    check(&[], State::Held, expected, |call| {
-        if break_control(call) {
-            call.row.sums.micros = 500;
+    check(&[], State::Held, expected, |request| {
+        if break_control(request) {
+            request.row.sums.micros = 500;
         }
     });
-    check(&[], State::Held, expected, |call| {
-        break_control(call);
-        if call.is_canary && call.at.minute > 7.0 && call.draws[0] < 0.05 {
-            call.row.status = Status::http(500);
+    check(&[], State::Held, expected, |request| {
+        break_control(request);
+        if request.is_canary && request.at.minute > 7.0 && request.draws[0] < 0.05 {
+            request.row.status = Status::http(500);
         }
     });
 }
 
 #[test]
 fn new_leader_knows_that_the_control_has_lost_a_trait() {
-    let change = |call: &mut Call| {
-        break_control(call);
-        if call.is_canary && call.at.minute > 9.0 && call.draws[0] < 0.05 {
-            call.row.status = Status::http(500);
+    let change = |request: &mut Request| {
+        break_control(request);
+        if request.is_canary && request.at.minute > 9.0 && request.draws[0] < 0.05 {
+            request.row.status = Status::http(500);
         }
     };
     for seed in 0..3 {
-        let end = run_with_elections(20, &[], seed, change, |at| {
+        let summary = run_with_elections(20, &[], seed, change, |at| {
             (20.0..22.0).contains(&at.minute)
         });
-        assert_eq!(end.state, State::Held, "{end:?}");
+        assert_eq!(summary.state, State::Held, "{summary:?}");
     }
 }
 
 #[test]
 fn canary_that_does_more_harm_than_a_lost_trait_of_the_control_is_rolled_back() {
-    let fails = finding!(Finding::Errors(Errors::Overall {
+    let error_rate = finding!(Finding::Errors(Errors::Overall {
         fault: Fault::Failure,
         ..
     }));
-    check(&[], State::RolledBack, Has(fails), |call| {
-        if call.method == "GET /c" {
-            break_control(call);
+    check(&[], State::RolledBack, Has(error_rate), |request| {
+        if request.method == "GET /c" {
+            break_control(request);
         }
-        if call.is_canary && call.at.minute > 9.0 && call.draws[0] < 0.6 {
-            call.row.status = Status::http(500);
+        if request.is_canary && request.at.minute > 9.0 && request.draws[0] < 0.6 {
+            request.row.status = Status::http(500);
         }
     });
 }
 
 #[test]
 fn json_that_is_sent_as_html_is_rolled_back() {
-    check_lost("GET /", "type json", |call| {
-        call.lose_if(call.is_canary, "type");
-        call.lose_if(call.is_canary, "field");
+    check_missing_feature("GET /", "type json", |request| {
+        request.drop_features_if(request.is_canary, "type");
+        request.drop_features_if(request.is_canary, "field");
     });
 }
 
 #[test]
 fn rare_method_that_loses_a_field_is_rolled_back() {
-    check_lost("GET /rare", "field price", |call| {
-        if call.draws[0] < 0.003 {
-            call.method = "GET /rare";
-            call.lose_if(call.is_canary, "field price");
+    check_missing_feature("GET /rare", "field price", |request| {
+        if request.draws[0] < 0.003 {
+            request.method = "GET /rare";
+            request.drop_features_if(request.is_canary, "field price");
         }
     });
 }
 
 #[test]
 fn renamed_field_is_found_although_some_lists_are_empty() {
-    check_lost("GET /a", "field price", |call| {
-        call.lose_if(call.draws[0] < 1.0 / 6.0, "field");
-        call.lose_if(call.is_canary && call.method == "GET /a", "field price");
+    check_missing_feature("GET /a", "field price", |request| {
+        request.drop_features_if(request.draws[0] < 1.0 / 6.0, "field");
+        request.drop_features_if(
+            request.is_canary && request.method == "GET /a",
+            "field price",
+        );
     });
 }
 
 #[test]
 fn release_that_returns_only_empty_lists_is_rolled_back() {
-    check_lost("GET /", "field ", |call| {
-        call.lose_if(call.is_canary || call.draws[0] < 0.5, "field");
+    check_missing_feature("GET /", "field ", |request| {
+        request.drop_features_if(request.is_canary || request.draws[0] < 0.5, "field");
     });
 }
 
 #[test]
 fn identical_release_ships_although_most_lists_are_empty() {
-    check(&[], State::Completed, Text("responses"), |call| {
-        call.lose_if(call.draws[0] < 0.8, "field");
+    check(&[], State::Completed, Text("responses"), |request| {
+        request.drop_features_if(request.draws[0] < 0.8, "field");
     });
 }
 
 #[test]
 fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at() {
-    let ends = check(
+    let summaries = check(
         &[],
         State::Completed,
         Text("The values in responses were not looked at"),
-        |call| {
-            call.features.extend(
+        |request| {
+            request.features.extend(
                 ["field tax", "header link"]
                     .iter()
-                    .filter(|_| call.is_canary),
+                    .filter(|_| request.is_canary),
             );
         },
     );
     assert!(
-        ends[0]
+        summaries[0]
             .message
             .contains("by their headers, cookies and media type")
     );
@@ -377,28 +403,28 @@ fn release_that_begins_to_compress_is_shipped() {
         &[],
         State::Completed,
         Text("none of them by their fields"),
-        |call| {
-            call.is_compressed = call.is_canary;
-            call.row.sums.bytes /= if call.is_canary { 30 } else { 1 };
+        |request| {
+            request.is_compressed = request.is_canary;
+            request.row.sums.bytes /= if request.is_canary { 30 } else { 1 };
         },
     );
 }
 
 #[test]
 fn lost_field_is_found_although_some_callers_ask_for_compression() {
-    check_lost("GET /", "field price", |call| {
-        call.is_compressed = call.draws[0] < 0.3;
-        call.lose_if(call.is_canary, "field price");
+    check_missing_feature("GET /", "field price", |request| {
+        request.is_compressed = request.draws[0] < 0.3;
+        request.drop_features_if(request.is_canary, "field price");
     });
 }
 
 #[test]
 fn body_that_was_not_read_does_not_count_as_one_with_the_field() {
-    let never_sent = finding!(Finding::Response(Response::Lost { lacking: Some(lacking), .. })
-        if lacking.canary >= 0.995);
-    check(&[], State::RolledBack, Has(never_sent), |call| {
-        call.is_compressed = call.draws[0] < 0.8;
-        call.lose_if(call.is_canary, "field price");
+    let never_sent = finding!(Finding::Response(Response::MissingFeature { missing: Some(missing), .. })
+        if missing.canary >= 0.995);
+    check(&[], State::RolledBack, Has(never_sent), |request| {
+        request.is_compressed = request.draws[0] < 0.8;
+        request.drop_features_if(request.is_canary, "field price");
     });
 }
 
@@ -408,9 +434,9 @@ fn method_with_another_status_is_named_as_not_compared() {
         &[],
         State::Completed,
         Text("No response of `GET /b` was compared"),
-        |call| {
-            if call.is_canary && call.method == "GET /b" {
-                call.row.status = Status::http(304);
+        |request| {
+            if request.is_canary && request.method == "GET /b" {
+                request.row.status = Status::http(304);
             }
         },
     );
@@ -418,8 +444,12 @@ fn method_with_another_status_is_named_as_not_compared() {
 
 #[test]
 fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
-    let loses_price: fn(&mut Call) =
-        |call| call.lose_if(call.is_canary && call.method == "GET /a", "field price");
+    let loses_price: fn(&mut Request) = |request| {
+        request.drop_features_if(
+            request.is_canary && request.method == "GET /a",
+            "field price",
+        )
+    };
     check(
         &["responses:field price"],
         State::Completed,
@@ -433,7 +463,7 @@ fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
         loses_price,
     );
     let others = ["responses:field id", "responses:GET /b"];
-    let lost = finding!(Finding::Response(Response::Lost { feature, .. })
+    let lost = finding!(Finding::Response(Response::MissingFeature { feature, .. })
         if feature == "field price");
     check(&others, State::RolledBack, Has(lost), loses_price);
 }
@@ -456,39 +486,39 @@ fn ignored_name_without_its_kind_is_refused() {
 
 #[test]
 fn sticky_user_who_polls_another_format_does_not_decide() {
-    check(&[], State::Completed, Text("responses"), |call| {
-        call.row.set = Some((call.draws[1] * 10.0) as u8);
-        if call.draws[0] < 0.3 {
-            (call.is_canary, call.row.set) = (true, Some(0));
-            call.lose_if(true, "type");
+    check(&[], State::Completed, Text("responses"), |request| {
+        request.row.set = Some((request.draws[1] * 10.0) as u8);
+        if request.draws[0] < 0.3 {
+            (request.is_canary, request.row.set) = (true, Some(0));
+            request.drop_features_if(true, "type");
         }
     });
 }
 
 #[test]
 fn one_instance_that_loses_a_header_holds_the_rollout_and_is_named() {
-    check(&[], State::Held, Drain("v2-0"), |call| {
-        call.lose_if(call.is_canary && call.instance == 0, "header");
+    check(&[], State::Held, Drain("v2-0"), |request| {
+        request.drop_features_if(request.is_canary && request.instance == 0, "header");
     });
 }
 
 /// The shares of the optional traits are near the 90 % from which a trait is usual.
 fn check_identical(requests_per_second: u32, seeds: u64) {
-    let ends = (0..seeds).into_par_iter().map(|seed| {
-        run(requests_per_second, &["latency"], seed, |call| {
+    let summaries = (0..seeds).into_par_iter().map(|seed| {
+        run(requests_per_second, &["latency"], seed, |request| {
             let optional = [
                 ("field id", 0.03),
                 ("field price", 0.09),
                 ("header", 0.15),
                 ("utf", 0.5),
             ];
-            for ((prefix, part), draw) in optional.into_iter().zip(call.draws) {
-                call.lose_if(draw < part, prefix);
+            for ((prefix, fraction), draw) in optional.into_iter().zip(request.draws) {
+                request.drop_features_if(draw < fraction, prefix);
             }
         })
     });
-    let stopped: Vec<End> = ends
-        .filter(|end| end.state != State::Completed || end.was_held())
+    let stopped: Vec<Summary> = summaries
+        .filter(|summary| summary.state != State::Completed || summary.was_held())
         .collect();
     println!(
         "{} of {seeds} were stopped at {requests_per_second} calls/s",
@@ -549,23 +579,23 @@ fn short_bake_does_not_pass_while_most_samples_lack_a_field() {
         ("v2", true, 4),
         ("v2", false, 1),
     ] {
-        let sampled = Sampled {
+        let sample_key = SampleKey {
             method: "GET /a".to_owned(),
             status: Status::OK,
             set: None,
             instance: None,
             has_fields: true,
             is_compressed: false,
-            lost: Vec::from_iter(is_missing.then(|| "field price".to_owned())),
+            missing_features: Vec::from_iter(is_missing.then(|| "field price".to_owned())),
         };
         load.samples
             .entry(group.parse().ok())
             .or_default()
-            .add(sampled, samples);
+            .add(sample_key, samples);
     }
     run.add(load);
 
-    let end = run.finish(0.0, |run, _| serve(&run.log));
-    assert_eq!(end.state, State::Held, "{end:?}");
-    assert!(end.message.contains("`price`"), "{end:?}");
+    let summary = run.finish(0.0, |run, _| serve(&run.log));
+    assert_eq!(summary.state, State::Held, "{summary:?}");
+    assert!(summary.message.contains("`price`"), "{summary:?}");
 }

@@ -36,9 +36,9 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
         );
         let signal = world.signal("restarts");
         assert_eq!(signal.verdict(), SignalVerdict::Fail);
-        world.assert_has(finding!(Finding::Restarts { instances, restarts, .. }
+        world.assert_reason(finding!(Finding::Restarts { instances, restarts, .. }
             if instances.len() == 3 && restarts.canary == signal.metrics[0].canary() as usize));
-        world.assert_has(finding!(Finding::Restarts {
+        world.assert_reason(finding!(Finding::Restarts {
             exit_code: Some(137),
             ..
         }));
@@ -53,12 +53,12 @@ fn verdict_names_crashes_before_the_calls_that_they_made_fail() {
     world.log.register("s", "v2", 0);
     world.canary = failing(0.3);
 
-    assert_eq!(world.answer(), "rolled back at 5000");
-    world.assert_has(|reason| {
+    assert_eq!(world.run_to_verdict(), "rolled back at 5000");
+    world.assert_reason(|reason| {
         matches!(all(&reason.clauses)[..], [Finding::Restarts { instances, restarts, .. }, ..]
             if *instances == ["v2-0".parse().unwrap()] && restarts.canary == 1)
     });
-    world.assert_has(finding!(Finding::Errors(Errors::Overall {
+    world.assert_reason(finding!(Finding::Errors(Errors::Overall {
         fault: Fault::Failure,
         ..
     })));
@@ -68,7 +68,7 @@ fn verdict_names_crashes_before_the_calls_that_they_made_fail() {
 fn crash_loop_of_one_instance_holds_the_rollout_and_is_named() {
     let world = with_crashes(&[("v2", 1, 20)]);
     assert!(world.stage().starts_with("held"), "{}", world.stage());
-    world.assert_has(finding!(Finding::Restarts { instances, .. }
+    world.assert_reason(finding!(Finding::Restarts { instances, .. }
         if *instances == ["v2-1".parse().unwrap()]));
 }
 
@@ -86,7 +86,12 @@ fn one_event_is_no_bad_release_however_many_instances_it_ends() {
         (0..ended).for_each(|number| world.log.remove(&format!("v2-{number}"), Some(137)));
         world.run(away);
         (0..ended).for_each(|number| world.log.register("s", "v2", number));
-        assert_eq!(world.answer(), "done at 9000", "{}", world.message());
+        assert_eq!(
+            world.run_to_verdict(),
+            "done at 9000",
+            "{}",
+            world.message()
+        );
     }
 }
 
@@ -114,7 +119,7 @@ fn pods_that_end_after_60_calls_and_restart_later_each_time_are_rolled_back() {
         "{}",
         world.stage()
     );
-    world.assert_has(finding!(Finding::CanaryGone {
+    world.assert_reason(finding!(Finding::CanaryGone {
         has_instances: true,
         ..
     }));

@@ -8,7 +8,7 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 use trimtab_registry::command::{Change, Command, MoveRollout};
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
-use trimtab_rollout::Judge;
+use trimtab_rollout::Analyzer;
 use trimtab_rollout::reason::Reason;
 
 use crate::registry::{Log, canary, switch_to};
@@ -18,8 +18,8 @@ const INTERVAL_MS: u64 = 5_000;
 /// A rollout of service "s".
 pub(crate) struct Run {
     pub(crate) log: Log,
-    pub(crate) judge: Judge,
-    end: End,
+    pub(crate) analyzer: Analyzer,
+    summary: Summary,
     started_at_ms: u64,
     history: History,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Moment {
 
 /// What a rollout has done.
 #[derive(Clone, Debug)]
-pub(crate) struct End {
+pub(crate) struct Summary {
     pub(crate) state: State,
     pub(crate) message: String,
     /// The reason for the last move that had one.
@@ -118,7 +118,7 @@ impl Run {
         }
         log.start(plan);
         let rollout = log.rollout();
-        let end = End {
+        let summary = Summary {
             state: rollout.state,
             message: String::new(),
             reason: Reason::default(),
@@ -129,11 +129,11 @@ impl Run {
             held_at: None,
             first_hold: None,
         };
-        let judge = Judge::new(&rollout, &history);
+        let analyzer = Analyzer::new(&rollout, &history);
         Run {
             log,
-            judge,
-            end,
+            analyzer,
+            summary,
             started_at_ms: rollout.started_at_ms,
             history,
         }
@@ -142,8 +142,8 @@ impl Run {
     /// Replaces the judge with that of a new leader, which knows only the checkpoint.
     pub(crate) fn elect(&mut self) {
         let mut rollout = Rollout::clone(&self.log.rollout());
-        rollout.checkpoint = self.judge.checkpoint().encode_to_vec().into();
-        self.judge = Judge::new(&rollout, &History::default());
+        rollout.checkpoint = self.analyzer.checkpoint().encode_to_vec().into();
+        self.analyzer = Analyzer::new(&rollout, &History::default());
     }
 
     /// The next interval.
@@ -153,7 +153,7 @@ impl Run {
         let share = f64::from(self.log.registry.canary_weight(&rollout.canaries[0])) / 1e4;
         let at_share_for = (self.log.now_ms - rollout.step_started_at_ms) as f64 / 60e3;
         let before = self
-            .end
+            .summary
             .shares
             .iter()
             .nth_back(1)
@@ -163,7 +163,10 @@ impl Run {
             minute,
             at_share_for,
             earlier_share: before.map_or(share, |percent| f64::from(*percent) / 100.0),
-            shipped_for: self.end.shipped_at.map(|shipped_at| minute - shipped_at),
+            shipped_for: self
+                .summary
+                .shipped_at
+                .map(|shipped_at| minute - shipped_at),
         }
     }
 
@@ -171,8 +174,9 @@ impl Run {
     pub(crate) fn add(&mut self, load: ServiceLoad) {
         self.log.now_ms += INTERVAL_MS;
         let (log, rollout) = (&self.log, self.log.rollout());
-        self.judge.add(&log.registry, &rollout, &[load], log.now_ms);
-        let (to, finding) = self.judge.decide(&log.registry, &rollout);
+        self.analyzer
+            .add(&log.registry, &rollout, &[load], log.now_ms);
+        let (to, finding) = self.analyzer.decide(&log.registry, &rollout);
         let is_repeated_hold = to == Move::Hold
             && rollout.finding.cause == finding.cause
             && rollout.state == State::Held;
@@ -180,7 +184,7 @@ impl Run {
             return;
         }
         if !finding.message.is_empty() {
-            self.end.reason = self.judge.reason().clone();
+            self.summary.reason = self.analyzer.reason().clone();
         }
         self.log.apply(&Command::MoveRollout(MoveRollout {
             term: log.term,
@@ -188,31 +192,32 @@ impl Run {
             from: rollout.revision,
             to,
             finding,
-            checkpoint: self.judge.checkpoint().encode_to_vec().into(),
+            checkpoint: self.analyzer.checkpoint().encode_to_vec().into(),
             at_ms: log.now_ms,
         }));
         self.continue_script();
 
         let (rollout, now) = (self.log.rollout(), self.moment());
-        self.judge.follow(&rollout);
-        let (end, share) = (&mut self.end, (now.share * 100.0).round() as u32);
-        if end.state != rollout.state {
-            (end.state, end.minute) = (rollout.state, now.minute);
+        self.analyzer.sync_step(&rollout);
+        let (summary, share) = (&mut self.summary, (now.share * 100.0).round() as u32);
+        if summary.state != rollout.state {
+            (summary.state, summary.minute) = (rollout.state, now.minute);
         }
-        if end.state == State::Held {
-            end.first_hold
+        if summary.state == State::Held {
+            summary
+                .first_hold
                 .get_or_insert_with(|| rollout.finding.message.clone());
-            end.minute = *end.held_at.get_or_insert(now.minute);
+            summary.minute = *summary.held_at.get_or_insert(now.minute);
         }
-        end.shares.push(share);
-        end.shares.dedup();
-        end.shipped_at = end.shipped_at.or((share == 100).then_some(now.minute));
+        summary.shares.push(share);
+        summary.shares.dedup();
+        summary.shipped_at = summary.shipped_at.or((share == 100).then_some(now.minute));
     }
 
     /// Switches and bakes again after the first bake, unless a hold has ended the script.
     fn continue_script(&mut self) {
         let bake = self.log.rollout();
-        if bake.state != State::Passed || bake.has_all_traffic() || self.end.held_at.is_some() {
+        if bake.state != State::Passed || bake.has_all_traffic() || self.summary.held_at.is_some() {
             return;
         }
 
@@ -226,17 +231,17 @@ impl Run {
                 steps: Plan::default().steps,
                 ..bake.plan.clone()
             });
-            self.judge = Judge::new(&self.log.rollout(), &self.history);
+            self.analyzer = Analyzer::new(&self.log.rollout(), &self.history);
         }
     }
 
     /// What the rollout has done so far.
-    pub(crate) fn end(&self) -> End {
+    pub(crate) fn summary(&self) -> Summary {
         let rollout = self.log.rollout();
-        End {
+        Summary {
             message: rollout.finding.message.clone(),
             notifications: rollout.notifications.iter().map(|each| each.kind).collect(),
-            ..self.end.clone()
+            ..self.summary.clone()
         }
     }
 
@@ -246,7 +251,7 @@ impl Run {
         mut self,
         minutes: f64,
         mut requests: impl FnMut(&mut Run, Moment) -> ServiceLoad,
-    ) -> End {
+    ) -> Summary {
         for _ in 0..3 * 3_600_000 / INTERVAL_MS {
             let (rollout, moment) = (self.log.rollout(), self.moment());
             let is_over = match rollout.state {
@@ -255,16 +260,16 @@ impl Run {
                 state => state == State::Held && moment.minute >= minutes.max(45.0),
             };
             if is_over {
-                return self.end();
+                return self.summary();
             }
             let load = requests(&mut self, moment);
             self.add(load);
         }
-        panic!("no answer in three hours: {:?}", self.end);
+        panic!("no answer in three hours: {:?}", self.summary);
     }
 }
 
-impl End {
+impl Summary {
     pub(crate) fn was_held(&self) -> bool {
         self.notifications.contains(&NotificationKind::Held)
     }
@@ -274,7 +279,7 @@ impl End {
         let mut before = self
             .notifications
             .iter()
-            .take_while(|kind| **kind != NotificationKind::Shipped);
+            .take_while(|kind| **kind != NotificationKind::Completed);
         before.any(|kind| *kind == NotificationKind::Held)
     }
 }

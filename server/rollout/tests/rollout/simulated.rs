@@ -7,10 +7,13 @@ use trimtab_load::summary::median;
 use trimtab_registry::rollout::State;
 
 use crate::noisy_service::{Case, IDENTICAL, run};
-use crate::run::End;
+use crate::run::Summary;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/statistics.md");
-const HEAD: &str = "| new release | 10 calls/s | 100 calls/s | 3,000 calls/s | harmed calls |\n\
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../docs/internals/statistics.md"
+);
+const TABLE_HEADER: &str = "| new release | 10 calls/s | 100 calls/s | 3,000 calls/s | harmed calls |\n\
                     |---|---|---|---|---|\n";
 const RATES: [f64; 3] = [10.0, 100.0, 3_000.0];
 
@@ -43,55 +46,61 @@ const BAD_RELEASES: [(&str, Case); 7] = [
     ),
 ];
 
-const fn failing(fails: fn(f64, f64) -> [f64; 2]) -> Case {
-    Case { fails, ..IDENTICAL }
+const fn failing(error_rate: fn(f64, f64) -> [f64; 2]) -> Case {
+    Case {
+        error_rate,
+        ..IDENTICAL
+    }
 }
 
 /// The ends of so many rollouts, and the median of the calls that they have harmed.
-fn runs(case: Case, rate: f64, count: u64) -> (Vec<End>, f64) {
+fn runs(case: Case, rate: f64, count: u64) -> (Vec<Summary>, f64) {
     let seeds = (0..count).into_par_iter();
-    let (ends, harmed): (_, Vec<f64>) = seeds.map(|seed| run(case, rate, seed)).unzip();
-    (ends, median(harmed.into_iter()).unwrap())
+    let (summaries, harmed): (_, Vec<f64>) = seeds.map(|seed| run(case, rate, seed)).unzip();
+    (summaries, median(harmed.into_iter()).unwrap())
 }
 
-fn stopped(ends: &[End]) -> Vec<&End> {
-    let stopped = ends
+fn stopped(summaries: &[Summary]) -> Vec<&Summary> {
+    let stopped = summaries
         .iter()
-        .filter(|end| end.state != State::Completed || end.was_held());
+        .filter(|summary| summary.state != State::Completed || summary.was_held());
     stopped.collect()
 }
 
-fn count(ends: &[End], state: State) -> usize {
-    ends.iter().filter(|end| end.state == state).count()
+fn count(summaries: &[Summary], state: State) -> usize {
+    summaries
+        .iter()
+        .filter(|summary| summary.state == state)
+        .count()
 }
 
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn at_most_15_of_1000_identical_releases_are_stopped() {
     let case = Case {
-        watched_until: 0.0,
+        monitored_until: 0.0,
         reports_latencies: false,
         ..IDENTICAL
     };
-    let (ends, _) = runs(case, 100.0, 1_000);
-    let stopped = stopped(&ends);
+    let (summaries, _) = runs(case, 100.0, 1_000);
+    let stopped = stopped(&summaries);
     assert!(
-        stopped.len() <= 15 && count(&ends, State::RolledBack) <= 10,
+        stopped.len() <= 15 && count(&summaries, State::RolledBack) <= 10,
         "{stopped:#?}"
     );
 }
 
 #[test]
 fn at_most_3_of_100_identical_releases_with_20_methods_are_stopped() {
-    let (ends, _) = runs(
+    let (summaries, _) = runs(
         Case {
-            watched_until: 0.0,
+            monitored_until: 0.0,
             ..IDENTICAL
         },
         10.0,
         100,
     );
-    let stopped = stopped(&ends);
+    let stopped = stopped(&summaries);
     assert!(stopped.len() <= 3, "{stopped:#?}");
 }
 
@@ -99,8 +108,8 @@ fn at_most_3_of_100_identical_releases_with_20_methods_are_stopped() {
 #[test]
 fn identical_releases_are_rolled_back_if_callers_do_not_name_instances() {
     let case = Case {
-        names_instances: false,
-        watched_until: 0.0,
+        reports_instances: false,
+        monitored_until: 0.0,
         ..IDENTICAL
     };
     assert!((0..1_000).any(|seed| run(case, 100.0, seed).0.state == State::RolledBack));
@@ -112,7 +121,10 @@ fn identical_releases_are_rolled_back_if_callers_do_not_name_instances() {
 fn table_in_the_docs_is_that_of_the_simulation() {
     let row = |name: &str, case, count| {
         let all = RATES.map(|rate| runs(case, rate, count));
-        let cells = all.each_ref().map(|(ends, _)| cell(ends)).join(" | ");
+        let cells = all
+            .each_ref()
+            .map(|(summaries, _)| cell(summaries))
+            .join(" | ");
         let harmed = all
             .each_ref()
             .map(|(_, harmed)| format!("{harmed:.0}"))
@@ -120,10 +132,10 @@ fn table_in_the_docs_is_that_of_the_simulation() {
         (format!("| {name} | {cells} | {harmed} |"), all)
     };
     let (identical, all) = row("identical", IDENTICAL, 1_000);
-    for (ends, _) in all {
-        let stopped = stopped(&ends);
+    for (summaries, _) in all {
+        let stopped = stopped(&summaries);
         assert!(
-            count(&ends, State::RolledBack) <= 10 && stopped.len() <= 30,
+            count(&summaries, State::RolledBack) <= 10 && stopped.len() <= 30,
             "{stopped:#?}"
         );
     }
@@ -131,7 +143,12 @@ fn table_in_the_docs_is_that_of_the_simulation() {
     let table = format!("{identical}\n{}", bad.join("\n"));
 
     let page = fs::read_to_string(PAGE).unwrap();
-    let (printed, _) = page.split_once(HEAD).unwrap().1.split_once("\n\n").unwrap();
+    let (printed, _) = page
+        .split_once(TABLE_HEADER)
+        .unwrap()
+        .1
+        .split_once("\n\n")
+        .unwrap();
     if std::env::var_os("TRIMTAB_BLESS").is_some() {
         fs::write(PAGE, page.replace(printed, &table)).unwrap();
     } else {
@@ -139,16 +156,16 @@ fn table_in_the_docs_is_that_of_the_simulation() {
     }
 }
 
-fn cell(ends: &[End]) -> String {
+fn cell(summaries: &[Summary]) -> String {
     let states = [
         (State::Completed, "shipped"),
         (State::Held, "held"),
         (State::RolledBack, "rolled back"),
     ];
     let parts = states.into_iter().filter_map(|(state, name)| {
-        let percent = (1_000 * count(ends, state) / ends.len()) as f64 / 10.0;
+        let percent = (1_000 * count(summaries, state) / summaries.len()) as f64 / 10.0;
         (percent > 0.0).then(|| format!("{percent}% {name}"))
     });
-    let minute = median(ends.iter().map(|end| end.minute)).unwrap();
+    let minute = median(summaries.iter().map(|summary| summary.minute)).unwrap();
     format!("{}; {minute:.1} min", Vec::from_iter(parts).join(", "))
 }

@@ -4,10 +4,10 @@ use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rollout::{Action, IfHeld, NotificationKind, Plan};
 use trimtab_rollout::finding::{Control, Finding, Service};
 use trimtab_rollout::reason::Clause;
-use trimtab_rollout::{stored_checkpoint, watches_service};
+use trimtab_rollout::{monitors_service, stored_checkpoint};
 
 use crate::findings::{clause, finding};
-use crate::world::{HEALTHY, Release, World, failing, taking};
+use crate::world::{HEALTHY, Release, World, failing, with_latency};
 
 fn with_shared_database() -> World {
     World {
@@ -42,12 +42,12 @@ fn release_that_overloads_a_shared_database_is_held_at_its_first_step_whichever_
         (world.stage(), steps_back(&world)),
         ("held at 100".into(), vec![100; 3])
     );
-    world.assert_says("with v2 at 50%, the failure rate of all calls to s was 5.");
+    world.assert_message_contains("with v2 at 50%, the failure rate of all calls to s was 5.");
 
     // An operator's decision stands.
-    world.log.steer(Action::Promote);
-    assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("It has no result in service");
+    world.log.update_rollout(Action::Promote);
+    assert_eq!(world.run_to_verdict(), "done at 9000");
+    world.assert_message_contains("It has no result in service");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn step_begins_again_although_the_leader_has_not_seen_the_step_back() {
         // An operator promotes the rollout to its bake before the leader looks at it again.
         world.shared_failures = |_| 0.0;
         for _ in 0..world.log.rollout().plan.bake_step() {
-            world.log.steer(Action::Promote);
+            world.log.update_rollout(Action::Promote);
         }
         assert_eq!(world.stage(), "progressing at 5000");
         if has_new_leader {
@@ -81,16 +81,16 @@ fn release_that_breaks_its_control_goes_on_and_people_are_told_once() {
     world.run_to("progressing at 2500");
     world.control = failing(0.1);
     assert_eq!(
-        (world.answer(), steps_back(&world)),
+        (world.run_to_verdict(), steps_back(&world)),
         ("done at 9000".into(), vec![])
     );
-    world.assert_says("A rollback may do harm, because s v1 has no success in 10.");
-    assert_eq!(count(&world, NotificationKind::ControlWorse), 1);
+    world.assert_message_contains("A rollback may do harm, because s v1 has no success in 10.");
+    assert_eq!(count(&world, NotificationKind::ControlDegraded), 1);
 }
 
 #[test]
 fn worse_control_of_one_service_and_worse_canary_of_another_hold_the_rollout_in_place() {
-    let mut world = World::of(&["s", "t"], Plan::default());
+    let mut world = World::with_services(&["s", "t"], Plan::default());
     world.run_to("progressing at 5000");
     world.control = failing(1.0);
     world.run(10);
@@ -99,7 +99,7 @@ fn worse_control_of_one_service_and_worse_canary_of_another_hold_the_rollout_in_
         world.run(10);
     }
     assert_eq!(world.stage(), "held at 5000");
-    world.assert_has(clause!(Clause::NoRollback(why)
+    world.assert_reason(clause!(Clause::RollbackBlocked(why)
         if matches!(&why[..], [Clause::Found(service, findings)]
             if service.as_str() == "s"
                 && matches!(findings[..], [Finding::Control(Control::Unsuccessful(_))]))));
@@ -114,7 +114,7 @@ fn fault_of_the_canary_that_grows_during_a_step_back_is_not_blamed_on_the_contro
     world.canary = failing(0.4);
     world.run(600);
 
-    assert_eq!(count(&world, NotificationKind::ControlWorse), 0);
+    assert_eq!(count(&world, NotificationKind::ControlDegraded), 0);
     assert!(
         world.stage().starts_with("rolled"),
         "{}: {}",
@@ -138,14 +138,16 @@ fn count(world: &World, kind: NotificationKind) -> usize {
 
 #[test]
 fn bursts_in_each_minute_step_back_and_hold_once() {
-    for burst in [failing(0.5), taking(600.0)] {
+    for burst in [failing(0.5), with_latency(600.0)] {
         let mut world = shipped();
         run_with_bursts(&mut world, burst, 60);
         assert_eq!(
             (world.stage(), count(&world, NotificationKind::Held)),
             ("held at 9000".into(), 1)
         );
-        world.assert_has(finding!(Finding::Service(Service::BeyondBaseline { .. })));
+        world.assert_reason(finding!(Finding::Service(
+            Service::WorseThanBaseline { .. }
+        )));
     }
 }
 
@@ -183,7 +185,7 @@ fn shipped_release_that_cannot_step_back_is_reported_once() {
         !world.log.rollout().is_open()
     });
     assert_eq!(count(&world, NotificationKind::Held), 1);
-    world.assert_has(clause!(Clause::NoStepBack(_)));
+    world.assert_reason(clause!(Clause::StepBackBlocked(_)));
 }
 
 #[test]
@@ -193,10 +195,10 @@ fn paused_canary_that_begins_to_fail_and_may_not_be_rolled_back_is_reported_once
         ..Plan::default()
     });
     world.run(30);
-    world.log.steer(Action::Pause);
+    world.log.update_rollout(Action::Pause);
     world.canary = failing(1.0);
     world.run(600);
-    let kinds = [NotificationKind::Paused, NotificationKind::CanaryWorse];
+    let kinds = [NotificationKind::Paused, NotificationKind::CanaryDegraded];
     assert_eq!(kinds.map(|kind| count(&world, kind)), [1, 1]);
 }
 
@@ -219,13 +221,13 @@ fn outage_at_the_start_hides_no_bad_release() {
 
 #[test]
 fn one_outage_costs_only_time() {
-    for outage in [failing(0.2), taking(200.0)] {
+    for outage in [failing(0.2), with_latency(200.0)] {
         let mut world = shipped();
         (world.canary, world.control) = (outage, outage);
         world.run(150);
         (world.canary, world.control) = (HEALTHY, HEALTHY);
         assert_eq!(
-            (world.answer(), steps_back(&world)),
+            (world.run_to_verdict(), steps_back(&world)),
             ("done at 9000".into(), vec![9_000])
         );
     }
@@ -261,7 +263,11 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
             "s v1 has no success in 100.00%",
         ),
         (failing(0.2), not_found, "s v1 has no success in 100.00%"),
-        (taking(100.0), taking(1_000.0), "the mean latency of s v1"),
+        (
+            with_latency(100.0),
+            with_latency(1_000.0),
+            "the mean latency of s v1",
+        ),
     ] {
         let mut world = shipped();
         (world.canary, world.control) = (canary, control);
@@ -271,7 +277,8 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
             ("done at 9000".into(), vec![9_000])
         );
         let notifications = world.log.rollout().notifications.clone().into_iter();
-        let warnings = notifications.filter(|change| change.kind == NotificationKind::ControlWorse);
+        let warnings =
+            notifications.filter(|change| change.kind == NotificationKind::ControlDegraded);
         let warnings = Vec::from_iter(warnings.map(|change| change.message));
         assert!(
             warnings.len() == 1 && warnings[0].contains(reason),
@@ -282,9 +289,9 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
 
 #[test]
 fn shipped_release_stays_after_an_hour_or_a_promotion_and_without_a_control_or_a_fallback() {
-    let ends: [fn(&mut World); 4] = [
+    let summaries: [fn(&mut World); 4] = [
         |world| world.run(3_600),
-        |world| world.log.steer(Action::PromoteAll),
+        |world| world.log.update_rollout(Action::PromoteAll),
         |world| world.log.empty("v1"),
         |world| {
             world.log.set_policy(RoutePolicy {
@@ -293,9 +300,9 @@ fn shipped_release_stays_after_an_hour_or_a_promotion_and_without_a_control_or_a
             })
         },
     ];
-    for end in ends {
+    for summary in summaries {
         let mut world = shipped();
-        end(&mut world);
+        summary(&mut world);
         world.canary = failing(0.3);
         world.run(300);
         assert!(steps_back(&world).is_empty() && !world.log.rollout().is_open());
@@ -307,15 +314,15 @@ fn rollout_is_held_if_the_control_is_too_small_for_a_step_back() {
     let mut world = with_shared_database();
     world.run_to("progressing at 5000");
     world.log.remove("v1-0", None);
-    assert_eq!(world.answer(), "held at 5000");
-    world.assert_has(clause!(Clause::NoStepBack(why)
+    assert_eq!(world.run_to_verdict(), "held at 5000");
+    world.assert_reason(clause!(Clause::StepBackBlocked(why)
         if matches!(&why[..], [Clause::Text(rejection)]
             if rejection.starts_with("group v1"))));
 }
 
 #[test]
 fn step_back_after_shipping_is_promised_only_with_a_baseline() {
-    let is_promised = |world: &World| watches_service(&stored_checkpoint(&world.log.rollout()));
+    let is_promised = |world: &World| monitors_service(&stored_checkpoint(&world.log.rollout()));
     assert!(is_promised(&shipped()));
 
     let mut world = World {
@@ -330,7 +337,7 @@ fn step_back_after_shipping_is_promised_only_with_a_baseline() {
 fn repair_ships_during_an_outage() {
     let mut world = World::small(3, failing(0.3));
     assert_eq!(
-        (world.answer(), steps_back(&world)),
+        (world.run_to_verdict(), steps_back(&world)),
         ("done at 9000".into(), vec![])
     );
 }
@@ -370,8 +377,8 @@ fn if_held_rollback_gives_no_calls_to_a_control_that_is_too_small() {
         ..Plan::default()
     });
     (0..5).for_each(|number| world.log.remove(&format!("v1-{number}"), None));
-    assert_eq!(world.answer(), "held at 2500");
-    world.assert_says("cannot take all calls back");
+    assert_eq!(world.run_to_verdict(), "held at 2500");
+    world.assert_message_contains("cannot take all calls back");
 }
 
 #[test]
@@ -382,7 +389,7 @@ fn verdict_of_the_bake_survives_a_step_back_from_90_percent() {
     world.run_to("progressing at 5000");
 
     world.shared_failures = |_| 0.0;
-    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "done at 9000");
     assert!(
         stored_checkpoint(&world.log.rollout()).services[0]
             .bake

@@ -116,7 +116,7 @@ impl Traffic {
 
     fn finish(mut self, mut run: Run, mut inspect: impl FnMut(&mut Run)) -> Run {
         while run.log.rollout().state == State::Progressing {
-            assert!(run.moment().minute < 600.0, "{:?}", run.end());
+            assert!(run.moment().minute < 600.0, "{:?}", run.summary());
             run.add(self.interval(&run.log, run.moment()));
             inspect(&mut run);
         }
@@ -134,15 +134,21 @@ impl Request {
 
 #[track_caller]
 fn assert_stopped(run: &Run) {
-    let end = run.end();
+    let summary = run.summary();
     assert!(
-        !matches!(end.state, State::Completed | State::Passed),
-        "{end:?}"
+        !matches!(summary.state, State::Completed | State::Passed),
+        "{summary:?}"
     );
 }
 
 fn assert_control_is_not_blamed(run: &mut Run) {
-    let verdict = run.judge.checkpoint().services.remove(0).analysis.unwrap();
+    let verdict = run
+        .analyzer
+        .checkpoint()
+        .services
+        .remove(0)
+        .analysis
+        .unwrap();
     assert_eq!(verdict.control_problem, "");
 }
 
@@ -156,8 +162,8 @@ fn canary_that_stalls_for_3_seconds_every_minute_does_not_ship() {
         });
         let run = traffic.roll_out();
         assert_stopped(&run);
-        let is_expected = finding!(Finding::Mean(Mean::Beyond(Quantity::Latency, _)));
-        assert!(is_expected(run.judge.reason()), "{:?}", run.end());
+        let is_expected = finding!(Finding::Mean(Mean::ExceedsThreshold(Quantity::Latency, _)));
+        assert!(is_expected(run.analyzer.reason()), "{:?}", run.summary());
     }
 }
 
@@ -176,7 +182,7 @@ fn redirects_do_not_hide_a_canary_that_returns_404s() {
         let is_expected = finding!(Finding::Errors(
             Errors::Elevated { .. } | Errors::Overall { .. }
         ));
-        assert!(is_expected(run.judge.reason()), "{:?}", run.end());
+        assert!(is_expected(run.analyzer.reason()), "{:?}", run.summary());
     }
 }
 
@@ -191,7 +197,7 @@ fn canary_just_beyond_its_threshold_rarely_passes_on_a_random_dip() {
                 _ => 200,
             };
         });
-        traffic.roll_out().end().state == State::Completed
+        traffic.roll_out().summary().state == State::Completed
     };
 
     // In about 2% of runs, the sample happens to be clearly within the threshold.
@@ -208,7 +214,7 @@ fn canary_that_is_worse_but_well_within_its_threshold_ships() {
                 request.status = 302;
             }
         });
-        assert_eq!(traffic.roll_out().end().state, State::Completed);
+        assert_eq!(traffic.roll_out().summary().state, State::Completed);
     }
 }
 
@@ -234,8 +240,11 @@ fn errors_from_early_in_a_bake_still_count_after_a_leader_change() {
     });
 
     // It takes 50 minutes for 30 errors to fall to the threshold of 1%.
-    let end = run.end();
-    assert!(end.state != State::Passed || end.minute >= 50.0, "{end:?}");
+    let summary = run.summary();
+    assert!(
+        summary.state != State::Passed || summary.minute >= 50.0,
+        "{summary:?}"
+    );
 }
 
 #[test]
@@ -243,8 +252,8 @@ fn bake_passes_with_errors_below_the_threshold() {
     let traffic = Traffic::new(1, 0, |request| {
         request.fail_if(request.is_canary && request.number % 200 == 10);
     });
-    let end = traffic.bake_after_switch(30, |_| {}).end();
-    assert_eq!((end.state, end.minute), (State::Passed, 30.0));
+    let summary = traffic.bake_after_switch(30, |_| {}).summary();
+    assert_eq!((summary.state, summary.minute), (State::Passed, 30.0));
 }
 
 #[test]
@@ -271,7 +280,7 @@ fn slow_requests_left_over_from_a_switch_do_not_count_against_the_old_release() 
             request.ms = if is_slow { 3_000.0 } else { 10.0 };
         });
         let run = traffic.bake_after_switch(3, assert_control_is_not_blamed);
-        assert_eq!(run.end().state, State::Passed);
+        assert_eq!(run.summary().state, State::Passed);
     }
 }
 
@@ -284,7 +293,7 @@ fn timeouts_left_over_from_a_switch_do_not_count_against_the_old_release() {
         }
     });
     let run = traffic.bake_after_switch(3, assert_control_is_not_blamed);
-    assert_eq!(run.end().state, State::Passed);
+    assert_eq!(run.summary().state, State::Passed);
 }
 
 #[test]
@@ -303,5 +312,5 @@ fn bake_above_50_percent_does_not_pass_beyond_a_threshold() {
     world.log.shift("s", canary("v2", 75, false));
     world.log.start(bake_for(600));
 
-    assert_eq!(world.answer(), "held at 7500");
+    assert_eq!(world.run_to_verdict(), "held at 7500");
 }

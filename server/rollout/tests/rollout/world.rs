@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use trimtab_load::causes::Troubled;
+use trimtab_load::causes::AlarmsByService;
 use trimtab_load::dependencies::{Dependencies, Requests, Source};
 use trimtab_load::history::History;
 use trimtab_load::load::{LOAD_WINDOW, Load};
@@ -23,12 +23,12 @@ use crate::registry::Log;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Release {
     /// The parts of its calls that fail, and that get a client error.
-    pub(crate) fails: f64,
+    pub(crate) error_rate: f64,
     pub(crate) client_errors: f64,
     /// Whether its first instance fails all calls.
     pub(crate) has_dead_instance: bool,
     /// The first calls of each instance that fail.
-    pub(crate) cold_failures: f64,
+    pub(crate) cold_start_failures: f64,
     /// The mean, and the part of it by which single calls differ at most.
     pub(crate) latency_ms: f64,
     pub(crate) spread: f64,
@@ -39,21 +39,24 @@ pub(crate) struct Release {
 }
 
 pub(crate) const HEALTHY: Release = Release {
-    fails: 0.0,
+    error_rate: 0.0,
     client_errors: 0.0,
     has_dead_instance: false,
-    cold_failures: 0.0,
+    cold_start_failures: 0.0,
     latency_ms: 20.0,
     spread: 0.5,
     streams: 0.0,
     is_reached: true,
 };
 
-pub(crate) fn failing(fails: f64) -> Release {
-    Release { fails, ..HEALTHY }
+pub(crate) fn failing(error_rate: f64) -> Release {
+    Release {
+        error_rate,
+        ..HEALTHY
+    }
 }
 
-pub(crate) fn taking(latency_ms: f64) -> Release {
+pub(crate) fn with_latency(latency_ms: f64) -> Release {
     Release {
         latency_ms,
         ..HEALTHY
@@ -63,7 +66,7 @@ pub(crate) fn taking(latency_ms: f64) -> Release {
 #[derive(Default)]
 pub(crate) struct Replica {
     pub(crate) process_id: u64,
-    pub(crate) is_silent: bool,
+    pub(crate) is_unresponsive: bool,
     dependencies: Dependencies,
     /// By service, group and instance.
     totals: BTreeMap<(String, &'static str, String), Totals>,
@@ -95,7 +98,7 @@ pub(crate) struct World {
     /// Whether callers prove which service they belong to.
     pub(crate) are_callers_verified: bool,
     /// The services that have an alarm.
-    pub(crate) troubled: Troubled,
+    pub(crate) alarms: AlarmsByService,
     pub(crate) canary: Release,
     pub(crate) control: Release,
     /// The part of all calls that also fail, by the share of the canary.
@@ -110,10 +113,10 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(plan: Plan) -> Self {
-        Self::of(&["s"], plan)
+        Self::with_services(&["s"], plan)
     }
 
-    pub(crate) fn of(services: &[&str], plan: Plan) -> Self {
+    pub(crate) fn with_services(services: &[&str], plan: Plan) -> Self {
         let mut world = Self::before_rollout(Log::new(services, 10));
         world.log.start(plan);
         world
@@ -159,7 +162,7 @@ impl World {
             reports_latencies: true,
             reports_unreachable: false,
             are_callers_verified: true,
-            troubled: Troubled::new(),
+            alarms: AlarmsByService::new(),
             canary: HEALTHY,
             control: HEALTHY,
             seconds: 0,
@@ -184,12 +187,12 @@ impl World {
     }
 
     #[track_caller]
-    pub(crate) fn assert_says(&self, text: &str) {
+    pub(crate) fn assert_message_contains(&self, text: &str) {
         assert!(self.message().contains(text), "{}", self.message());
     }
 
     #[track_caller]
-    pub(crate) fn assert_has(&self, is_expected: impl Fn(&Reason) -> bool) {
+    pub(crate) fn assert_reason(&self, is_expected: impl Fn(&Reason) -> bool) {
         assert!(is_expected(&self.reason), "{:?}", self.reason);
     }
 
@@ -225,7 +228,7 @@ impl World {
     }
 
     /// Runs until the rollout is no longer progressing, and returns its stage.
-    pub(crate) fn answer(&mut self) -> String {
+    pub(crate) fn run_to_verdict(&mut self) -> String {
         self.run_until(|world| world.log.rollout().state != State::Progressing);
         self.stage()
     }
@@ -243,14 +246,14 @@ impl World {
     fn tick(&mut self) {
         self.seconds += 1;
         self.log.now_ms += 1_000;
-        self.call();
+        self.send_requests();
         let registry = self.log.registry.clone();
         let is_due = !self.controller.tick(&registry, &self.history).is_empty();
         let poll = if is_due { self.poll() } else { Poll::default() };
         self.teardowns.clear();
         for decision in self
             .controller
-            .judge(&registry, &poll, &self.troubled, self.log.now_ms)
+            .analyze(&registry, &poll, &self.alarms, self.log.now_ms)
         {
             match decision {
                 Decision::Move(command) => {
@@ -288,18 +291,18 @@ impl World {
         for (id, replica) in (1..).zip(&self.replicas) {
             poll.add(
                 id,
-                (!replica.is_silent).then(|| replica.answer(self.log.now_ms)),
+                (!replica.is_unresponsive).then(|| replica.load_response(self.log.now_ms)),
             );
         }
         poll
     }
 
     /// The control takes the calls that do not reach the canary.
-    fn call(&mut self) {
+    fn send_requests(&mut self) {
         self.replicas[1]
             .totals
             .values_mut()
-            .for_each(Totals::begin_second);
+            .for_each(Totals::start_second);
         for service in self.log.registry.services() {
             let name = service.name().as_str();
             let share = f64::from(service.weight(&"v2".parse().unwrap())) / 10_000.0;
@@ -309,7 +312,7 @@ impl World {
                 ("v1", 1.0 - share, self.control),
             ] {
                 let mut release = if name == "s" { release } else { HEALTHY };
-                release.fails += (self.shared_failures)(share);
+                release.error_rate += (self.shared_failures)(share);
                 let ready = service.instances().filter(|instance| {
                     instance.group().as_str() == group && instance.status() == Status::Ready
                 });
@@ -347,7 +350,7 @@ impl Totals {
         }
     }
 
-    fn begin_second(&mut self) {
+    fn start_second(&mut self) {
         self.window.push_back(self.message());
         if self.window.len() as u64 > LOAD_WINDOW.as_secs() {
             self.window.pop_front();
@@ -417,10 +420,10 @@ impl Replica {
                 .clone()
                 .filter(|number| number % instances.len() == index)
             {
-                totals.errors += if is_dead || totals.requests < release.cold_failures {
+                totals.errors += if is_dead || totals.requests < release.cold_start_failures {
                     1.0
                 } else {
-                    release.fails
+                    release.error_rate
                 };
                 totals.requests += 1.0;
             }
@@ -432,7 +435,7 @@ impl Replica {
             .errors += failed;
     }
 
-    fn answer(&self, now_ms: u64) -> LoadResponse {
+    fn load_response(&self, now_ms: u64) -> LoadResponse {
         let totals = self
             .totals
             .iter()

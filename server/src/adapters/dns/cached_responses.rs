@@ -12,18 +12,18 @@ pub const TTL: Duration = Duration::from_secs(5);
 
 /// Maximum time that a response is used: its TTL, plus time for delivery and for resolvers that
 /// round to seconds.
-const CACHED_FOR: Duration = Duration::from_millis(5_500);
+const CACHE_LIFETIME: Duration = Duration::from_millis(5_500);
 
-/// The services that were queried within `CACHED_FOR`.
+/// The services that were queried within `CACHE_LIFETIME`.
 #[derive(Debug, Default)]
 pub struct CachedResponses {
-    services: HashMap<ServiceName, Cached>,
+    services: HashMap<ServiceName, CacheEntry>,
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CacheEntry {
     records: Arc<ServiceRecords>,
-    queried: Duration,
+    queried_at: Duration,
     /// The oldest revision that may be cached.
     confirmed: u64,
     /// A newer revision, and the time at which all older responses have expired.
@@ -49,7 +49,7 @@ impl CachedResponses {
     }
 
     /// Records a response. Returns whether it is the first cached response about this service.
-    pub fn responded(
+    pub fn record_response(
         &mut self,
         now: Duration,
         service: &ServiceName,
@@ -58,14 +58,14 @@ impl CachedResponses {
         let records = Arc::clone(records);
         if let Some(cached) = self.services.get_mut(service) {
             cached.records = records;
-            cached.queried = now;
+            cached.queried_at = now;
             return false;
         }
 
-        let cached = Cached {
+        let cached = CacheEntry {
             confirmed: records.revision,
             records,
-            queried: now,
+            queried_at: now,
             pending: None,
         };
         self.services.insert(service.clone(), cached);
@@ -73,11 +73,11 @@ impl CachedResponses {
     }
 
     /// Returns the services whose oldest cached revision changed, with that revision. It is `None`
-    /// when no response is cached any more. `newest` returns the latest revision of a service.
+    /// when no response is cached any more. `latest` returns the latest revision of a service.
     pub fn expire(
         &mut self,
         now: Duration,
-        newest: impl Fn(&ServiceName) -> u64,
+        latest: impl Fn(&ServiceName) -> u64,
     ) -> Vec<(ServiceName, Option<u64>)> {
         let mut expired = Vec::new();
         self.services.retain(|service, cached| {
@@ -86,12 +86,12 @@ impl CachedResponses {
                 expired.push((service.clone(), Some(revision)));
             }
 
-            let newest = newest(service);
-            if cached.pending.is_none() && newest > cached.confirmed {
-                cached.pending = Some((newest, now + CACHED_FOR));
+            let latest = latest(service);
+            if cached.pending.is_none() && latest > cached.confirmed {
+                cached.pending = Some((latest, now + CACHE_LIFETIME));
             }
 
-            let is_cached = now < cached.queried + CACHED_FOR;
+            let is_cached = now < cached.queried_at + CACHE_LIFETIME;
             if !is_cached {
                 expired.push((service.clone(), None));
             }
@@ -120,10 +120,10 @@ mod tests {
     fn revision_is_confirmed_when_all_older_responses_have_expired() {
         let catalog = Catalog::name();
         let mut cached = CachedResponses::default();
-        assert!(cached.responded(at(0), &catalog, &records(7)));
-        assert!(!cached.responded(at(3_900), &catalog, &records(7)));
+        assert!(cached.record_response(at(0), &catalog, &records(7)));
+        assert!(!cached.record_response(at(3_900), &catalog, &records(7)));
         assert_eq!(cached.expire(at(4_000), |_| 8), []);
-        assert!(!cached.responded(at(5_000), &catalog, &records(8)));
+        assert!(!cached.record_response(at(5_000), &catalog, &records(8)));
         assert_eq!(cached.expire(at(9_499), |_| 8), []);
         let confirmed = [(catalog.clone(), Some(8))];
         assert_eq!(cached.expire(at(9_500), |_| 8), confirmed);
@@ -138,7 +138,7 @@ mod tests {
         let mut confirmed = Vec::new();
         for revision in 1..2_000 {
             let now = at(revision * 10);
-            cached.responded(now, &catalog, &records(revision));
+            cached.record_response(now, &catalog, &records(revision));
             confirmed.extend(cached.expire(now, |_| revision));
         }
         let revisions = confirmed.into_iter().filter_map(|(_, revision)| revision);

@@ -135,12 +135,12 @@ fn label_text(label: &[u8]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn ask(name: &str) -> Query {
+    fn query(name: &str) -> Query {
         Query::from_name(&Name::from_ascii(name).expect("a name"))
     }
 
     fn parse(name: &str) -> String {
-        match ask(name) {
+        match query(name) {
             Query::Service(lookup) => match lookup.parse() {
                 Some((service, Some(group))) => format!("{group} of {service}"),
                 Some((service, None)) => service.to_string(),
@@ -160,20 +160,20 @@ mod tests {
     fn srv_name_may_have_protocol_labels() {
         assert_eq!(parse("_http._tcp.catalog.trimtab."), "catalog");
         assert_eq!(parse("_tcp.catalog.trimtab."), "catalog");
-        assert_eq!(ask("_grpclb._tcp.catalog.trimtab."), Query::NotFound);
+        assert_eq!(query("_grpclb._tcp.catalog.trimtab."), Query::NotFound);
         assert_eq!(parse("_http._udp.catalog.trimtab."), "nothing");
     }
 
     #[test]
     fn other_zones_and_invalid_names_are_distinguished() {
-        assert_eq!(ask("trimtab."), Query::Zone);
-        assert_eq!(ask("TRIMTAB."), Query::Zone);
+        assert_eq!(query("trimtab."), Query::Zone);
+        assert_eq!(query("TRIMTAB."), Query::Zone);
         for elsewhere in [".", "catalog.", "catalog.trimtab.example."] {
-            assert_eq!(ask(elsewhere), Query::OtherZone);
+            assert_eq!(query(elsewhere), Query::OtherZone);
         }
         // One label with a dot in it.
-        assert_eq!(ask("v1\\.2.catalog.trimtab."), Query::NotFound);
-        assert_eq!(ask("*.trimtab."), Query::NotFound);
+        assert_eq!(query("v1\\.2.catalog.trimtab."), Query::NotFound);
+        assert_eq!(query("*.trimtab."), Query::NotFound);
         assert_eq!(parse("catalog-.trimtab."), "nothing");
     }
 
@@ -182,10 +182,10 @@ mod tests {
         for address in ["127.0.0.1", "10.20.30.255", "::1", "fd00::12ab:7", "::"] {
             let address: IpAddr = address.parse().expect("an address");
             let name = format!("{}.trimtab.", address_label(address));
-            assert_eq!(ask(&name), Query::Address(address), "{name}");
+            assert_eq!(query(&name), Query::Address(address), "{name}");
         }
         for service in ["ip-10-0-0.trimtab.", "ip-10-0-0-256.trimtab."] {
-            assert!(matches!(ask(service), Query::Service(_)), "{service}");
+            assert!(matches!(query(service), Query::Service(_)), "{service}");
         }
         assert_eq!(parse("ip6--1.trimtab."), "ip6--1");
     }

@@ -50,30 +50,30 @@ impl ServiceRecords {
     }
 
     /// Whether the service has this group. Case is ignored.
-    pub fn has(&self, group: &GroupName) -> bool {
+    pub fn has_group(&self, group: &GroupName) -> bool {
         self.groups
             .iter()
             .any(|known| known.name.eq_ignore_case(group))
     }
 
     /// Whether the name of a group ends with a dot and this name. Case is ignored.
-    pub fn has_below(&self, group: &GroupName) -> bool {
+    pub fn has_subdomain(&self, group: &GroupName) -> bool {
         let suffix = format!(".{group}").to_ascii_lowercase();
-        let ends = |name: &GroupName| name.as_str().to_ascii_lowercase().ends_with(&suffix);
-        self.groups.iter().any(|known| ends(&known.name))
+        let has_suffix = |name: &GroupName| name.as_str().to_ascii_lowercase().ends_with(&suffix);
+        self.groups.iter().any(|known| has_suffix(&known.name))
     }
 
-    /// Addresses of the group `only`, or of one group that is chosen at random by weight. The first
+    /// Addresses of the group `group_filter`, or of one group that is chosen at random by weight. The first
     /// address is chosen at random by capacity, because most callers use only that.
     pub fn addresses(
         &self,
-        only: Option<&GroupName>,
+        group_filter: Option<&GroupName>,
         family: Family,
         rng: &mut impl Rng,
     ) -> Vec<IpAddr> {
         let weight = |group: &Group| match group.addresses(family) {
             [] => 0,
-            _ => group.weight_for(only),
+            _ => group.weight_for(group_filter),
         };
         // The choice fails when all weights are 0.
         let Ok(group) = self.groups.choose_weighted(rng, weight) else {
@@ -96,12 +96,12 @@ impl ServiceRecords {
             .collect()
     }
 
-    /// The SRV records of the group `only`, or of all groups with weight.
-    pub fn targets(&self, only: Option<&GroupName>, recipient: Recipient) -> Selection {
+    /// The SRV records of the group `group_filter`, or of all groups with weight.
+    pub fn targets(&self, group_filter: Option<&GroupName>, recipient: Recipient) -> Selection {
         let groups = self
             .groups
             .iter()
-            .map(|group| (group.weight_for(only), group.candidates.as_slice()));
+            .map(|group| (group.weight_for(group_filter), group.candidates.as_slice()));
         srv::select(groups, recipient)
     }
 }
@@ -140,8 +140,8 @@ impl Group {
     }
 
     /// A query for a group ignores its weight.
-    fn weight_for(&self, only: Option<&GroupName>) -> u64 {
-        match only {
+    fn weight_for(&self, group_filter: Option<&GroupName>) -> u64 {
+        match group_filter {
             Some(group) => u64::from(self.name.eq_ignore_case(group)),
             None => self.weight,
         }

@@ -64,7 +64,7 @@ impl Zone {
     pub fn answer(
         &self,
         name: &Name,
-        wanted: RecordType,
+        record_type: RecordType,
         recipient: Recipient,
         find: impl Fn(&ServiceName) -> Option<Arc<ServiceRecords>>,
         rng: &mut impl Rng,
@@ -77,18 +77,18 @@ impl Zone {
             },
             Query::NotFound => self.negative(ResponseCode::NXDomain),
             // Minimal answer to ANY (RFC 8482).
-            Query::Zone if wanted == RecordType::ANY => respond(vec![self.soa()]),
-            Query::Zone => respond(match wanted {
+            Query::Zone if record_type == RecordType::ANY => respond(vec![self.soa()]),
+            Query::Zone => respond(match record_type {
                 RecordType::SOA => vec![self.soa()],
                 RecordType::NS => vec![RData::NS(NS(zone()))],
-                _ => address_data(self.address, wanted),
+                _ => address_data(self.address, record_type),
             }),
-            Query::Address(address) => respond(address_data(Some(address), wanted)),
+            Query::Address(address) => respond(address_data(Some(address), record_type)),
             Query::Service(lookup) => match find_service(&lookup, find) {
-                Ok(found) if wanted == RecordType::SRV => {
+                Ok(found) if record_type == RecordType::SRV => {
                     self.targets(name, found.records.targets(found.group.as_ref(), recipient))
                 }
-                Ok(found) => self.service(name, wanted, &lookup, &found, rng),
+                Ok(found) => self.service(name, record_type, &lookup, &found, rng),
                 Err(code) => self.negative(code),
             },
         }
@@ -97,18 +97,18 @@ impl Zone {
     fn service(
         &self,
         name: &Name,
-        wanted: RecordType,
+        record_type: RecordType,
         lookup: &ServiceQuery,
         found: &Match,
         rng: &mut impl Rng,
     ) -> Response {
         let group = found.group.as_ref();
-        let family = match wanted {
+        let family = match record_type {
             RecordType::A => Family::V4,
             RecordType::AAAA => Family::V6,
             RecordType::ANY => {
-                let refusal = HINFO::new("RFC8482".to_owned(), String::new());
-                return self.respond(name, vec![RData::HINFO(refusal)]);
+                let hinfo = HINFO::new("RFC8482".to_owned(), String::new());
+                return self.respond(name, vec![RData::HINFO(hinfo)]);
             }
             _ => return self.negative(ResponseCode::NoError),
         };
@@ -185,8 +185,8 @@ fn find_service(
     let records = find(&service).ok_or(ResponseCode::NXDomain)?;
     match group {
         // `2.catalog` has no records, but `v1.2.catalog` below it exists.
-        Some(group) if !records.has(&group) => {
-            if records.has_below(&group) {
+        Some(group) if !records.has_group(&group) => {
+            if records.has_subdomain(&group) {
                 Err(ResponseCode::NoError)
             } else {
                 Err(ResponseCode::NXDomain)
@@ -202,15 +202,15 @@ fn zone() -> Name {
     name
 }
 
-fn address_data(address: Option<IpAddr>, wanted: RecordType) -> Vec<RData> {
-    let is_wanted = |address: &IpAddr| match wanted {
+fn address_data(address: Option<IpAddr>, record_type: RecordType) -> Vec<RData> {
+    let matches_type = |address: &IpAddr| match record_type {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),
-        wanted => wanted == RecordType::ANY,
+        record_type => record_type == RecordType::ANY,
     };
     address
         .map(|address| address.to_canonical())
-        .filter(is_wanted)
+        .filter(matches_type)
         .map(RData::from)
         .into_iter()
         .collect()

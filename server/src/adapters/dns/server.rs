@@ -22,12 +22,12 @@ use crate::adapters::dns::records::ServiceRecords;
 use crate::adapters::dns::response::{Response, Zone};
 use crate::adapters::dns::srv::Recipient;
 use crate::adapters::dns::{tcp, udp};
-use crate::api::Parts;
+use crate::api::Components;
 use crate::callers::connected::ConnectionId;
 use crate::callers::counts::Origin;
 use crate::callers::kind::CallerKind;
 use crate::net::admission::limits::DNS_QUERY_BYTES_MAX;
-use crate::net::admission::refusal::Refusals;
+use crate::net::admission::rejection::RejectionMetrics;
 
 /// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A
 /// client that needs more records retries over TCP.
@@ -37,7 +37,7 @@ const DATAGRAM_BYTES_MAX: u16 = 1_232;
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many ports to try for port 0: one must be free for both UDP and TCP.
-const PORTS_TRIED_MAX: usize = 16;
+const BIND_ATTEMPTS_MAX: usize = 16;
 
 /// Bound sockets that are not served yet.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub struct DnsServer {
 impl DnsServer {
     /// Binds UDP and TCP to one address.
     pub async fn bind(address: SocketAddr) -> io::Result<DnsServer> {
-        let mut tried = 1;
+        let mut attempts = 1;
         loop {
             let tcp = TcpListener::bind(address).await?;
             let bound = tcp.local_addr()?;
@@ -62,7 +62,7 @@ impl DnsServer {
                         address: bound,
                     });
                 }
-                Err(_) if address.port() == 0 && tried < PORTS_TRIED_MAX => tried += 1,
+                Err(_) if address.port() == 0 && attempts < BIND_ATTEMPTS_MAX => attempts += 1,
                 Err(error) => return Err(error),
             }
         }
@@ -72,19 +72,19 @@ impl DnsServer {
         self.address
     }
 
-    pub(crate) async fn serve(self, parts: Parts, refusals: Refusals) {
+    pub(crate) async fn serve(self, components: Components, rejections: RejectionMetrics) {
         let address = Some(self.address.ip()).filter(|ip| !ip.is_unspecified());
-        let stop = parts.cluster.stop.clone();
+        let stop = components.cluster.stop.clone();
         let handler = Arc::new(Handler {
             address,
-            parts,
+            components,
             resolvers: Mutex::default(),
-            building: Mutex::default(),
+            build_lock: Mutex::default(),
         });
 
-        let answer = |size_max: SizeMax| {
+        let responder = |size_max: SizeMax| {
             let handler = Arc::clone(&handler);
-            move |query: &[u8], from| handler.answer(query, from, size_max)
+            move |query: &[u8], from| handler.handle_message(query, from, size_max)
         };
         let datagram: SizeMax = |request| request.max_payload().min(DATAGRAM_BYTES_MAX);
 
@@ -93,8 +93,8 @@ impl DnsServer {
         tokio::select! {
             () = stop.cancelled() => {}
             () = handler.expire_responses() => {}
-            () = tcp::serve(self.tcp, refusals, answer(|_| u16::MAX)) => {}
-            () = self.udp.serve(answer(datagram)) => {}
+            () = tcp::serve(self.tcp, rejections, responder(|_| u16::MAX)) => {}
+            () = self.udp.serve(responder(datagram)) => {}
         }
     }
 }
@@ -105,11 +105,11 @@ type SizeMax = fn(&Message) -> u16;
 #[derive(Debug)]
 struct Handler {
     address: Option<IpAddr>,
-    parts: Parts,
+    components: Components,
     resolvers: Mutex<Resolvers>,
     /// This lock is held while records are built. For a large service that takes milliseconds, so
     /// other threads wait for the result instead of building the same records.
-    building: Mutex<()>,
+    build_lock: Mutex<()>,
 }
 
 /// All resolvers count as one caller, because DNS does not identify them.
@@ -125,13 +125,16 @@ impl Handler {
     fn find(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
-        if !resolvers.cached.responded(self.now(), service, &latest) {
+        if !resolvers
+            .cached
+            .record_response(self.now(), service, &latest)
+        {
             return Some(latest);
         }
 
-        let callers = &self.parts.callers.connected;
+        let callers = &self.components.callers.connected;
         let connection = *resolvers.connection.get_or_insert_with(|| {
-            let id = self.parts.cluster.id;
+            let id = self.components.cluster.id;
             let name = format!("answers are kept for {} s", TTL.as_secs());
             callers.connect(format!("dns-{id}"), name, caller_kind())
         });
@@ -142,13 +145,15 @@ impl Handler {
         // records are read again, to be sure that the response contains that change.
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
-        resolvers.cached.responded(self.now(), service, &latest);
+        resolvers
+            .cached
+            .record_response(self.now(), service, &latest);
         callers.confirm(connection, service, latest.revision);
         Some(latest)
     }
 
     fn latest(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
-        let published = self.parts.callers.views.latest(service);
+        let published = self.components.callers.views.latest(service);
         let view = &published.present()?.view;
 
         let cached = || {
@@ -160,7 +165,7 @@ impl Handler {
         }
 
         // Another thread may have built the records while this one waited for the lock.
-        let _building = self.building.lock();
+        let _guard = self.build_lock.lock();
         if let Some(records) = cached() {
             return Some(records);
         }
@@ -181,18 +186,18 @@ impl Handler {
 
     /// Sends the acks of resolvers whose older responses have expired.
     fn confirm_expired(&self) {
-        let views = &self.parts.callers.views;
-        let callers = &self.parts.callers.connected;
+        let views = &self.components.callers.views;
+        let callers = &self.components.callers.connected;
         let mut resolvers = self.resolvers();
         let Some(connection) = resolvers.connection else {
             return;
         };
 
-        let newest = |service: &ServiceName| match views.latest(service).present() {
+        let latest = |service: &ServiceName| match views.latest(service).present() {
             Some(published) => published.view.revision.0,
             None => views.revision(),
         };
-        for (service, confirmed) in resolvers.cached.expire(self.now(), newest) {
+        for (service, confirmed) in resolvers.cached.expire(self.now(), latest) {
             match confirmed {
                 Some(revision) => callers.confirm(connection, &service, revision),
                 None => callers.unsubscribe(connection, &service),
@@ -206,7 +211,7 @@ impl Handler {
     }
 
     fn now(&self) -> Duration {
-        self.parts.cluster.started.elapsed()
+        self.components.cluster.started.elapsed()
     }
 
     fn resolvers(&self) -> MutexGuard<'_, Resolvers> {
@@ -214,34 +219,34 @@ impl Handler {
     }
 
     fn respond(&self, request: &Message, recipient: Recipient) -> Response {
-        let refused = |code| Response {
+        let error_response = |code| Response {
             code,
             ..Response::default()
         };
 
         if request.version() > 0 {
-            return refused(ResponseCode::BADVERS);
+            return error_response(ResponseCode::BADVERS);
         }
         if request.metadata.op_code != OpCode::Query {
-            return refused(ResponseCode::NotImp);
+            return error_response(ResponseCode::NotImp);
         }
         let [query] = request.queries.as_slice() else {
-            return refused(ResponseCode::FormErr);
+            return error_response(ResponseCode::FormErr);
         };
         let is_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
         if query.query_class() != DNSClass::IN || is_transfer {
-            return refused(ResponseCode::Refused);
+            return error_response(ResponseCode::Refused);
         }
 
         // After SERVFAIL, resolvers ask another replica.
-        let cluster = &self.parts.cluster;
+        let cluster = &self.components.cluster;
         if cluster.require_serving().is_err() || cluster.require_settled().is_err() {
-            return refused(ResponseCode::ServFail);
+            return error_response(ResponseCode::ServFail);
         }
 
         let zone = Zone {
             address: self.address,
-            revision: self.parts.callers.views.revision(),
+            revision: self.components.callers.views.revision(),
         };
         let find = |service: &ServiceName| self.find(service);
         zone.answer(
@@ -255,7 +260,7 @@ impl Handler {
 
     /// The encoded response to a query. Other messages get `None`, because two servers that answer
     /// responses could send messages to each other for ever.
-    fn answer(&self, query: &[u8], from: IpAddr, size_max: SizeMax) -> Option<Vec<u8>> {
+    fn handle_message(&self, query: &[u8], from: IpAddr, size_max: SizeMax) -> Option<Vec<u8>> {
         let header = Header::from_bytes(query).ok()?.metadata;
         if header.message_type != MessageType::Query {
             return None;
@@ -284,12 +289,12 @@ impl Handler {
         let bytes_without_records = message.to_vec().ok()?.len();
         let recipient = Recipient {
             address: from,
-            room: usize::from(size_max).saturating_sub(bytes_without_records),
+            bytes_available: usize::from(size_max).saturating_sub(bytes_without_records),
         };
 
         let response = self.respond(&request, recipient);
         let outcome = [("outcome", response.outcome())];
-        self.parts
+        self.components
             .callers
             .dns_responses
             .get_or_create(&outcome)

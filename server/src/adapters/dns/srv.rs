@@ -50,7 +50,7 @@ pub(super) struct Candidate {
 pub struct Recipient {
     pub address: IpAddr,
     /// The space for records in the response, in bytes.
-    pub room: usize,
+    pub bytes_available: usize,
 }
 
 /// The SRV records of a response.
@@ -62,7 +62,7 @@ pub struct Selection {
 }
 
 /// A group, and the number of its records in a response.
-struct Allotment<'a> {
+struct Allocation<'a> {
     weight: u64,
     candidates: &'a [Candidate],
     count: usize,
@@ -73,9 +73,9 @@ pub(super) fn select<'a>(
     groups: impl Iterator<Item = (u64, &'a [Candidate])>,
     recipient: Recipient,
 ) -> Selection {
-    let mut groups: Vec<Allotment<'_>> = groups
+    let mut groups: Vec<Allocation<'_>> = groups
         .filter(|(weight, candidates)| *weight > 0 && !candidates.is_empty())
-        .map(|(weight, candidates)| Allotment {
+        .map(|(weight, candidates)| Allocation {
             weight,
             candidates,
             count: 0,
@@ -84,9 +84,9 @@ pub(super) fn select<'a>(
 
     let candidates = || groups.iter().flat_map(|group| group.candidates);
     let largest = candidates().map(|candidate| candidate.record_bytes).max();
-    let wanted = candidates().count().min(TARGETS_MAX);
-    let count = wanted.min(recipient.room / largest.unwrap_or(RECORD_BYTES));
-    allot(&mut groups, count);
+    let desired = candidates().count().min(TARGETS_MAX);
+    let count = desired.min(recipient.bytes_available / largest.unwrap_or(RECORD_BYTES));
+    allocate(&mut groups, count);
 
     let client = match recipient.address.to_canonical() {
         IpAddr::V4(address) => xxh3_64(&address.octets()),
@@ -99,15 +99,15 @@ pub(super) fn select<'a>(
         .map(|group| (group.weight as f64, group.choose(client)))
         .collect();
     Selection {
-        targets: weigh(&chosen),
-        is_truncated: count < wanted,
+        targets: assign_weights(&chosen),
+        is_truncated: count < desired,
     }
 }
 
 /// Divides `count` records among the groups (Adams's method). Each group gets one, the largest
 /// share first. Each further record goes to the group with the most weight for each record.
-fn allot(groups: &mut [Allotment<'_>], count: usize) {
-    let priority = |group: &Allotment<'_>| {
+fn allocate(groups: &mut [Allocation<'_>], count: usize) {
+    let priority = |group: &Allocation<'_>| {
         // The shift keeps 16 binary places of the quotient. A group without records comes first.
         let weight_per_record = (group.weight << 16).checked_div(group.count as u64);
         (weight_per_record.unwrap_or(u64::MAX), group.weight)
@@ -123,7 +123,7 @@ fn allot(groups: &mut [Allotment<'_>], count: usize) {
 }
 
 /// Divides the weight of each group among its chosen instances, by capacity.
-fn weigh(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
+fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
     // The exact weight of each record is computed first, to find the scale that makes the largest
     // one `WEIGHT_MAX`. Instances with the same address share a record, so their weights add up.
     let mut exact: BTreeMap<&Target, f64> = BTreeMap::new();
@@ -165,7 +165,7 @@ fn capacity(candidates: &[&Candidate]) -> u64 {
     candidates.iter().map(|candidate| candidate.capacity).sum()
 }
 
-impl<'a> Allotment<'a> {
+impl<'a> Allocation<'a> {
     /// The instances for a client, by rendezvous hashing. An instance that comes or goes replaces
     /// at most one other.
     fn choose(&self, client: u64) -> Vec<&'a Candidate> {

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::net::admission::limits::DNS_CONNECTIONS_MAX;
-use crate::net::admission::refusal::{Close, Refusals};
+use crate::net::admission::rejection::{CloseReason, RejectionMetrics};
 use crate::net::eviction_pool::{EvictionPool, Owner};
 
 /// Time after which an idle connection is closed.
@@ -28,8 +28,8 @@ const RESPONSES_QUEUED_MAX: usize = 16;
 /// one.
 pub(super) async fn serve(
     mut listener: TcpListener,
-    refusals: Refusals,
-    answer: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>> + Clone + Send + 'static,
+    rejections: RejectionMetrics,
+    respond: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>> + Clone + Send + 'static,
 ) {
     let mut connections = JoinSet::new();
     let pool = EvictionPool::new(DNS_CONNECTIONS_MAX);
@@ -38,19 +38,19 @@ pub(super) async fn serve(
         let (socket, from) = Listener::accept(&mut listener).await;
         while connections.try_join_next().is_some() {}
         let Some(mut permit) = pool.acquire(Owner::Host(from.ip())).await else {
-            refusals.count_close(Close::Limit);
+            rejections.count_close(CloseReason::Limit);
             continue;
         };
 
-        let answer = answer.clone();
-        let refusals = refusals.clone();
-        let answered = async move {
+        let respond = respond.clone();
+        let rejections = rejections.clone();
+        let serve_connection = async move {
             let socket = AsyncIoTokioAsStd(socket);
             let (queries, mut responses) =
                 TcpStream::from_stream_with_buffer_size(socket, from, RESPONSES_QUEUED_MAX);
             let mut queries = TimeoutStream::new(queries, IDLE_TIMEOUT);
             while let Some(Ok(query)) = queries.next().await {
-                let Some(response) = answer(query.bytes(), from.ip()) else {
+                let Some(response) = respond(query.bytes(), from.ip()) else {
                     break;
                 };
                 if responses.send(SerialMessage::new(response, from)).is_err() {
@@ -61,8 +61,8 @@ pub(super) async fn serve(
 
         connections.spawn(async move {
             tokio::select! {
-                () = answered => {}
-                () = permit.evicted() => refusals.count_close(Close::Evicted),
+                () = serve_connection => {}
+                () = permit.evicted() => rejections.count_close(CloseReason::Evicted),
             }
         });
     }

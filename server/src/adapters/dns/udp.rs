@@ -27,8 +27,8 @@ impl Socket {
         Ok(Socket { socket, state })
     }
 
-    /// Answers queries until this future is dropped. `answer` gets a query and its sender.
-    pub(super) async fn serve(self, answer: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>>) {
+    /// Answers queries until this future is dropped. `respond` gets a query and its sender.
+    pub(super) async fn serve(self, respond: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>>) {
         let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
             let received = match self.receive(&mut buffer).await {
@@ -40,7 +40,7 @@ impl Socket {
             };
             // The kernel can join several datagrams of one sender.
             for query in buffer[..received.len].chunks(received.stride.max(1)) {
-                if let Some(response) = answer(query, received.addr.ip())
+                if let Some(response) = respond(query, received.addr.ip())
                     && let Err(error) = self.send(&response, &received).await
                 {
                     debug!(%error, to = %received.addr, "cannot send a DNS response");

@@ -24,7 +24,7 @@ const CONFIRMS_WITHIN_SECONDS: u32 = 100;
 const RETURNS_WITHIN_SECONDS: u32 = 70;
 
 /// Why a caller that ignores the hashes keeps its first list.
-const IGNORES_HASHES: &str = "it asks only for deltas, which need cookies. Let it fetch full \
+const IGNORES_HASHES_MESSAGE: &str = "it asks only for deltas, which need cookies. Let it fetch full \
     lists: in eureka-js-client, set shouldUseDelta to false";
 
 #[derive(Debug)]
@@ -136,7 +136,7 @@ impl PollingCallers for Acks {
                 name: ack.name,
                 host: ack.host,
                 revision: ack.revision,
-                refusal: ack.ignores_hashes.then_some(IGNORES_HASHES),
+                nack_message: ack.ignores_hashes.then_some(IGNORES_HASHES_MESSAGE),
             });
         }
     }

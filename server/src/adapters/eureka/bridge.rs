@@ -34,7 +34,7 @@ use trimtab_registry::name::ServiceName;
 use super::instance_info::{Envelope, InstanceInfo, InstanceStatus};
 use super::mapping;
 use super::settings::{ServicePattern, any_matches};
-use crate::api::Parts;
+use crate::api::Components;
 use crate::long_work;
 use crate::monitor::alarms::replica_alarm;
 
@@ -45,7 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After a restart, Eureka has its instances again within three of their keepalives.
-const REFILLS_WITHIN: Duration = Duration::from_secs(90);
+const REFILL_GRACE: Duration = Duration::from_secs(90);
 
 /// Maximum size of the old Eureka's list. It is enough for about 60,000 instances.
 const LIST_BYTES_MAX: usize = 64 << 20;
@@ -54,7 +54,7 @@ const QUEUE_MAX: usize = 4_096;
 
 /// Maximum number of concurrent writes. It is small, because each takes one of the file descriptors
 /// that the replica reserves for its own use.
-const REQUESTS_MAX: usize = 8;
+const CONCURRENT_REQUESTS_MAX: usize = 8;
 
 /// The characters of an instance id that are escaped in a path. The dot must not be among them,
 /// because Spring Security refuses a path with an escaped dot.
@@ -78,7 +78,7 @@ pub(super) enum Forward {
 
 #[derive(Debug)]
 pub(super) struct Bridge {
-    parts: Parts,
+    components: Components,
     upstream: Upstream,
     import: Vec<ServicePattern>,
     queue: mpsc::Sender<(Forward, Key)>,
@@ -90,7 +90,7 @@ pub(super) struct Bridge {
 }
 
 /// The last list of the old Eureka that was used.
-struct UsedList {
+struct AcceptedList {
     instances: usize,
     at: Instant,
 }
@@ -107,7 +107,7 @@ pub(super) struct Upstream {
 impl Bridge {
     /// Returns the bridge, and the task that it needs.
     pub(super) fn new(
-        parts: Parts,
+        components: Components,
         upstream: Upstream,
         import: Vec<ServicePattern>,
     ) -> (Arc<Bridge>, impl Future<Output = ()>) {
@@ -116,7 +116,7 @@ impl Bridge {
         // the first poll.
         let imported = ArcSwapOption::new(import.is_empty().then(Arc::default));
         let bridge = Arc::new(Bridge {
-            parts,
+            components,
             upstream,
             import,
             queue,
@@ -129,10 +129,10 @@ impl Bridge {
         let task = async move {
             let writer = Arc::clone(&bridge);
             let writes = ReceiverStream::new(queued)
-                .for_each_concurrent(REQUESTS_MAX, move |(kind, key)| {
+                .for_each_concurrent(CONCURRENT_REQUESTS_MAX, move |(kind, key)| {
                     Arc::clone(&writer).write_or_record(kind, key)
                 });
-            tokio::join!(writes, bridge.keep_polling());
+            tokio::join!(writes, bridge.poll_loop());
         };
         (handle, task)
     }
@@ -169,7 +169,7 @@ impl Bridge {
         let path = format!("{app}/{}", utf8_percent_encode(original_id, ESCAPED));
 
         let found = self
-            .parts
+            .components
             .cluster
             .raft
             .registry()
@@ -214,14 +214,14 @@ impl Bridge {
         self.upstream.send(Method::POST, &app, body).await.map(drop)
     }
 
-    async fn keep_polling(&self) {
-        let mut last_used = UsedList {
+    async fn poll_loop(&self) {
+        let mut last_accepted = AcceptedList {
             instances: 0,
             at: Instant::now(),
         };
         loop {
             let write_error = self.write_error.swap(None).map(|error| error.to_string());
-            let error = match self.poll(&mut last_used).await {
+            let error = match self.poll(&mut last_accepted).await {
                 Ok(()) => write_error,
                 Err(error) => Some(error.to_string()),
             };
@@ -230,7 +230,7 @@ impl Bridge {
             let alarm = error.as_deref().map(|error| self.alarm(error));
 
             let before = std::mem::replace(
-                &mut self.parts.instances.imported.lock().alarm,
+                &mut self.components.instances.imported.lock().alarm,
                 alarm.clone(),
             );
             if alarm.is_some() && alarm != before {
@@ -242,7 +242,7 @@ impl Bridge {
     }
 
     fn alarm(&self, error: &str) -> Alarm {
-        let id = self.parts.cluster.id;
+        let id = self.components.cluster.id;
         let message = format!("replica {id} cannot use the old Eureka at {error}");
         Alarm {
             advice: "Repair it, or remove --eureka-bridge if all applications have moved"
@@ -252,22 +252,22 @@ impl Bridge {
     }
 
     /// Reads the list of the old Eureka, and imports it unless it seems incomplete.
-    async fn poll(&self, last_used: &mut UsedList) -> Result<(), BoxError> {
+    async fn poll(&self, last_accepted: &mut AcceptedList) -> Result<(), BoxError> {
         let body = self.upstream.send(Method::GET, "", String::new()).await?;
         let body = body.ok_or("it answers with 404. The URL usually ends with /eureka")?;
         let listed = long_work::run(true, || parse_list(&body))?;
 
         // A list that has shrunk to less than half probably comes from a restarted Eureka. The last
         // list stays in use until the instances have had time to register there again.
-        if listed.len() * 2 < last_used.instances && last_used.at.elapsed() < REFILLS_WITHIN {
+        if listed.len() * 2 < last_accepted.instances && last_accepted.at.elapsed() < REFILL_GRACE {
             let message = format!(
                 "it lists {} instances, and had {}. It may have restarted",
                 listed.len(),
-                last_used.instances
+                last_accepted.instances
             );
             return Err(message.into());
         }
-        *last_used = UsedList {
+        *last_accepted = AcceptedList {
             instances: listed.len(),
             at: Instant::now(),
         };
@@ -304,10 +304,13 @@ impl Bridge {
             instances.sort_by(|a, b| a.id().cmp(b.id()));
         }
 
-        self.parts.instances.imported.lock().warnings = imported
+        self.components.instances.imported.lock().warnings = imported
             .iter()
             .map(|(service, instances)| {
-                (service.clone(), not_moved_warning(service, instances.len()))
+                (
+                    service.clone(),
+                    unmigrated_warning(service, instances.len()),
+                )
             })
             .collect();
 
@@ -412,19 +415,19 @@ impl Upstream {
                 Ok(Some(body.into()))
             }
             _ => {
-                let mut plain = Vec::new();
+                let mut decompressed = Vec::new();
                 long_work::run(true, || {
                     GzDecoder::new(&body[..])
                         .take(LIST_BYTES_MAX as u64)
-                        .read_to_end(&mut plain)
+                        .read_to_end(&mut decompressed)
                 })?;
-                Ok(Some(plain))
+                Ok(Some(decompressed))
             }
         }
     }
 }
 
-fn not_moved_warning(service: &ServiceName, count: usize) -> String {
+fn unmigrated_warning(service: &ServiceName, count: usize) -> String {
     format!(
         "{service} still has instances in the old Eureka ({count}). They get calls as part of the \
          group with most weight"

@@ -12,20 +12,20 @@ use std::time::Duration;
 
 use trimtab_registry::name::ServiceName;
 
-use self::cookieless::{Cookieless, IN_USE_FOR};
+use self::cookieless::{Cookieless, LIST_LIFETIME};
 use self::fetch::{Ack, CallerId, Fetch, Scope};
 
 /// The default TTL of Spring Cloud LoadBalancer's cache, and a second to apply a response.
-const CACHED_FOR: Duration = Duration::from_secs(36);
+const CLIENT_CACHE_TTL: Duration = Duration::from_secs(36);
 
 /// A client that has missed a delta fetches the full list within this time.
-const REPAIRS_WITHIN: Duration = Duration::from_secs(1);
+const RECONCILE_WINDOW: Duration = Duration::from_secs(1);
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
 
 /// How long a client without a certificate can delay a change.
-const DELAY_MAX: Duration = IN_USE_FOR;
+const DELAY_MAX: Duration = LIST_LIFETIME;
 
 /// The most callers with a cookie and recent requests without one. Further ones count as one caller
 /// that confirms nothing.
@@ -111,7 +111,7 @@ impl EurekaCallers {
 
             // A caller is kept until it has missed two polls and its cache has expired.
             let [before, last] = caller.intervals;
-            now < caller.fetched_at + 2 * before.max(last) + CACHED_FOR
+            now < caller.fetched_at + 2 * before.max(last) + CLIENT_CACHE_TTL
         });
 
         self.cookieless.expire(now);
@@ -173,9 +173,9 @@ impl Caller {
                 && fetch.returned == Some(sent.sequence)
                 && self.pending.len() < PENDING_MAX
             {
-                let cached_until = self.fetched_at + CACHED_FOR * u32::from(fetch.has_cache);
+                let cached_until = self.fetched_at + CLIENT_CACHE_TTL * u32::from(fetch.has_cache);
                 self.pending
-                    .push_back((cached_until.max(now + REPAIRS_WITHIN), sent.revision));
+                    .push_back((cached_until.max(now + RECONCILE_WINDOW), sent.revision));
             }
         }
 
@@ -214,7 +214,7 @@ mod tests {
                 host: [127, 0, 0, 1].into(),
                 scope: if is_delta { Scope::Delta } else { Scope::All },
                 has_cookie: returned.is_some(),
-                is_refused: false,
+                is_rejected: false,
                 has_cache: self.1,
                 returned,
                 // Without a cookie, a delta has no changes.
@@ -286,14 +286,14 @@ mod tests {
     #[test]
     fn refused_client_is_a_caller_only_if_it_has_an_earlier_list() {
         let mut client = Client::start(true);
-        let refused = Fetch {
+        let rejected = Fetch {
             host: [127, 0, 0, 1].into(),
             scope: Scope::All,
             has_cookie: false,
             has_cache: true,
             returned: None,
             sent: None,
-            is_refused: true,
+            is_rejected: true,
         };
         for second in [30, 60, 90, 120] {
             for name in ["", "new"] {
@@ -301,7 +301,7 @@ mod tests {
                     number: second,
                     name: name.to_owned(),
                 };
-                client.0.record(Duration::from_secs(second), id, refused);
+                client.0.record(Duration::from_secs(second), id, rejected);
             }
             assert_eq!((client.ack(second), client.0.count()), (Some(0), 1));
         }

@@ -22,12 +22,12 @@ use super::acks::Acks;
 use super::bridge::{Bridge, Imported};
 use super::callers::Audience;
 use super::callers::fetch::{CallerId, Fetch, Scope, Version};
-use super::first_minute::{FirstMinute, MINUTE};
 use super::format::Format;
 use super::list::{self, List};
-use super::mapping::is_of_eureka;
+use super::mapping::is_eureka_instance;
 use super::settings::{EurekaSettings, any_matches};
-use crate::api::Parts;
+use super::warmup::{WARMUP_PERIOD, Warmup};
+use crate::api::Components;
 use crate::auth::client_connection::ClientConnection;
 use crate::long_work;
 use crate::net::admission::http_error::HttpError;
@@ -39,7 +39,7 @@ const COOKIE_PREFIX: &str = "trimtab-caller=";
 const SPRING_CLIENT: &str = "Apache-HttpClient";
 
 /// The longest name of a program in the name of a caller.
-const PROGRAM_LETTERS_MAX: usize = 32;
+const PRODUCT_CHARS_MAX: usize = 32;
 
 /// A delta with fewer changes is not compressed.
 const SMALL_DELTA: usize = 16;
@@ -49,11 +49,11 @@ const GZIP_LEVEL: u32 = 3;
 
 /// Number of cached responses above which no more deltas are cached. A few are enough, because most
 /// callers have one of the last few versions.
-const KEPT_DELTAS_MAX: usize = 16;
+const CACHED_DELTAS_MAX: usize = 16;
 
 /// What a request asks for.
 #[derive(Debug)]
-pub(super) enum Wanted {
+pub(super) enum FetchTarget {
     All,
     Delta,
     /// `/apps/NAME`
@@ -65,12 +65,12 @@ pub(super) enum Wanted {
 /// The list of one audience. It is updated when a caller asks.
 #[derive(Debug)]
 pub(super) struct Feed {
-    parts: Parts,
+    components: Components,
     acks: Arc<Acks>,
     audience: Audience,
     settings: EurekaSettings,
     bridge: Option<Arc<Bridge>>,
-    first_minute: Arc<FirstMinute>,
+    warmup: Arc<Warmup>,
     state: Mutex<State>,
 }
 
@@ -103,12 +103,12 @@ struct Cookie {
 
 impl Feed {
     pub(super) fn new(
-        parts: Parts,
+        components: Components,
         acks: Arc<Acks>,
         audience: Audience,
         settings: EurekaSettings,
         bridge: Option<Arc<Bridge>>,
-        first_minute: Arc<FirstMinute>,
+        warmup: Arc<Warmup>,
     ) -> Feed {
         let state = Mutex::new(State {
             list: List::new(rand::random()),
@@ -117,12 +117,12 @@ impl Feed {
             encoded: HashMap::new(),
         });
         Feed {
-            parts,
+            components,
             acks,
             audience,
             settings,
             bridge,
-            first_minute,
+            warmup,
             state,
         }
     }
@@ -131,22 +131,22 @@ impl Feed {
         &self,
         client: &ClientConnection,
         request: &http::request::Parts,
-        wanted: &Wanted,
+        target: &FetchTarget,
     ) -> Response {
         // The index is read before the lock, so that the requests that wait for it share one
         // update.
-        let newest = self.parts.cluster.raft.registry().applied().index;
+        let latest = self.components.cluster.raft.registry().applied().index;
         let mut state = self.state.lock().await;
-        self.update(&mut state, newest);
+        self.update(&mut state, latest);
 
         let headers = &request.headers;
-        let program = program(headers);
+        let product = user_agent_product(headers);
         let format = Format::accepted(headers);
-        let name = caller_name(client, &program);
-        let scope = match wanted {
-            Wanted::All => Scope::All,
-            Wanted::Delta => Scope::Delta,
-            Wanted::Application(_) | Wanted::Vip(_) => Scope::OneService,
+        let name = caller_name(client, &product);
+        let scope = match target {
+            FetchTarget::All => Scope::All,
+            FetchTarget::Delta => Scope::Delta,
+            FetchTarget::Application(_) | FetchTarget::Vip(_) => Scope::OneService,
         };
         let uses_cookie = format == Format::Json && scope != Scope::OneService;
         let request_cookie = if uses_cookie {
@@ -163,18 +163,18 @@ impl Feed {
                 .filter(|cookie| cookie.list == state.list.id)
                 .map(|cookie| cookie.sequence),
             sent: None,
-            is_refused: false,
+            is_rejected: false,
         };
         let accepts_gzip = headers
             .get(ACCEPT_ENCODING)
             .is_some_and(|value| value.to_str().is_ok_and(|value| value.contains("gzip")));
 
-        let is_new = uses_cookie && !fetch.has_list() && program == SPRING_CLIENT;
+        let is_new = uses_cookie && !fetch.has_list() && product == SPRING_CLIENT;
         let is_empty = !state.list.has_eureka_instances();
         let response = self
             .check(&fetch, &name, is_new, is_empty)
-            .and_then(|()| state.respond(&mut fetch, wanted, format, accepts_gzip));
-        fetch.is_refused = response.is_err();
+            .and_then(|()| state.respond(&mut fetch, target, format, accepts_gzip));
+        fetch.is_rejected = response.is_err();
 
         let mut cookie = request_cookie.unwrap_or_else(|| Cookie {
             caller: rand::random(),
@@ -191,7 +191,7 @@ impl Feed {
             name,
         };
         self.acks.record_fetch(
-            self.parts.cluster.started.elapsed(),
+            self.components.cluster.started.elapsed(),
             self.audience,
             id,
             fetch,
@@ -215,15 +215,15 @@ impl Feed {
     /// `is_new` says that the client is known to have no list, so that any list is better than
     /// none. `is_empty` says that this replica lists no instance that registered by Eureka's API.
     fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
-        let parts = &self.parts;
-        parts.cluster.require_caught_up()?;
+        let components = &self.components;
+        components.cluster.require_caught_up()?;
         if is_new {
             return Ok(());
         }
 
-        let refuse = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
-        if parts.cluster.possibly_stale() {
-            return refuse("this replica has no leader, so its list may be old");
+        let reject = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
+        if components.cluster.possibly_stale() {
+            return reject("this replica has no leader, so its list may be old");
         }
         // The cookie shows that the client has an earlier version of this very list, so the current
         // version cannot be worse.
@@ -233,51 +233,51 @@ impl Feed {
 
         let has_this_list = !fetch.has_cookie && self.acks.has_served(self.audience, name);
         if fetch.has_list() && !has_this_list {
-            self.first_minute.note_earlier_client();
+            self.warmup.record_existing_client();
         }
         // In a new installation no client has an older list, so none needs to wait.
-        let may_be_incomplete = is_empty || self.first_minute.has_earlier_clients();
-        if may_be_incomplete && self.first_minute.is_running(parts) {
-            return refuse("this cluster is new, and gives instances a minute to register");
+        let may_be_incomplete = is_empty || self.warmup.has_existing_clients();
+        if may_be_incomplete && self.warmup.is_active(components) {
+            return reject("this cluster is new, and gives instances a minute to register");
         }
 
         let bridge = self.bridge.as_ref();
-        if parts.cluster.started.elapsed() < MINUTE
+        if components.cluster.started.elapsed() < WARMUP_PERIOD
             && bridge.is_some_and(|bridge| bridge.imported().is_none())
         {
-            return refuse("this replica has not read the old Eureka yet");
+            return reject("this replica has not read the old Eureka yet");
         }
         Ok(())
     }
 
-    /// Updates the list if it is older than the log index `newest`, or if the bridge has imported
+    /// Updates the list if it is older than the log index `latest`, or if the bridge has imported
     /// another list.
-    fn update(&self, state: &mut State, newest: u64) {
+    fn update(&self, state: &mut State, latest: u64) {
         let imported = self
             .bridge
             .as_ref()
             .and_then(|bridge| bridge.imported())
             .unwrap_or_else(|| Arc::clone(&state.imported));
         let has_new_import = !Arc::ptr_eq(&imported, &state.imported);
-        if state.revision.0 >= newest && !has_new_import {
+        if state.revision.0 >= latest && !has_new_import {
             return;
         }
 
-        let registry = self.parts.cluster.raft.registry();
+        let registry = self.components.cluster.raft.registry();
         let sequence_before = state.list.sequence;
         let listed: BTreeSet<ServiceName> = state.list.services().cloned().collect();
         let changed = registry
             .services()
             .filter(|service| service.revision() > state.revision)
             .map(|service| service.name());
-        let ended = listed
+        let removed = listed
             .iter()
             .filter(|name| registry.service(name).is_none());
-        let mut outdated: BTreeSet<&ServiceName> = changed.chain(ended).collect();
+        let mut outdated: BTreeSet<&ServiceName> = changed.chain(removed).collect();
         if has_new_import {
             outdated.extend(imported.keys().chain(state.imported.keys()));
         }
-        outdated.retain(|name| self.may_read(name));
+        outdated.retain(|name| self.can_read(name));
 
         for name in outdated {
             let view = registry.view(name);
@@ -285,7 +285,10 @@ impl Feed {
             let is_listed = !imported.is_empty()
                 || view.as_ref().is_some_and(|view| {
                     any_matches(&self.settings.export, name)
-                        || view.instances.iter().any(|instance| is_of_eureka(instance))
+                        || view
+                            .instances
+                            .iter()
+                            .any(|instance| is_eureka_instance(instance))
                 });
             state.list.set(
                 name,
@@ -301,11 +304,11 @@ impl Feed {
         if state.list.services().ne(&listed) {
             let services = state.list.services().cloned().collect();
             self.acks
-                .set_listed(&self.parts.callers.connected, self.audience, services);
+                .set_listed(&self.components.callers.connected, self.audience, services);
         }
     }
 
-    fn may_read(&self, service: &ServiceName) -> bool {
+    fn can_read(&self, service: &ServiceName) -> bool {
         self.audience == Audience::Trusted || any_matches(&self.settings.plaintext, service)
     }
 }
@@ -315,31 +318,31 @@ impl State {
     fn respond(
         &mut self,
         fetch: &mut Fetch,
-        wanted: &Wanted,
+        target: &FetchTarget,
         format: Format,
         accepts_gzip: bool,
     ) -> Result<Response, Status> {
         let changes = fetch
             .returned
             .and_then(|sequence| self.list.changes_since(sequence));
-        let response = match wanted {
-            Wanted::All => self.respond_with_list(None, format, accepts_gzip),
-            Wanted::Delta if changes.is_some() => {
+        let response = match target {
+            FetchTarget::All => self.respond_with_list(None, format, accepts_gzip),
+            FetchTarget::Delta if changes.is_some() => {
                 self.respond_with_list(changes, format, accepts_gzip)
             }
             // The changes since the client's version are unknown. A delta with a wrong hash makes
             // the client fetch the full list.
-            Wanted::Delta => {
+            FetchTarget::Delta => {
                 let version = u32::from(rand::random::<u16>());
-                return document(format, "applications", &list::wrong_delta(version));
+                return document(format, "applications", &list::mismatched_delta(version));
             }
-            Wanted::Application(service) => {
+            FetchTarget::Application(service) => {
                 let unknown =
                     || Status::not_found(format!("the list has no application {service}"));
                 let application = self.list.application(service).ok_or_else(unknown)?;
                 document(format, "application", &application)
             }
-            Wanted::Vip(service) => {
+            FetchTarget::Vip(service) => {
                 let application = self.list.application(service);
                 let list = list::applications(1, "", application.as_slice());
                 document(format, "applications", &list)
@@ -374,7 +377,7 @@ impl State {
             }
         };
 
-        if changes.is_none() || self.encoded.len() < KEPT_DELTAS_MAX {
+        if changes.is_none() || self.encoded.len() < CACHED_DELTAS_MAX {
             self.encoded.insert(key, body.clone());
         }
 
@@ -395,27 +398,27 @@ pub(super) fn document(
 }
 
 /// The first word of `User-Agent`, such as `ReactorNetty`. May be empty.
-fn program(headers: &HeaderMap) -> String {
+fn user_agent_product(headers: &HeaderMap) -> String {
     let agent = headers
         .get(USER_AGENT)
         .and_then(|value| value.to_str().ok());
     agent
         .unwrap_or_default()
         .chars()
-        .take(PROGRAM_LETTERS_MAX)
-        .take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '-')
+        .take(PRODUCT_CHARS_MAX)
+        .take_while(|c| c.is_ascii_alphanumeric() || *c == '-')
         .collect()
 }
 
-fn caller_name(client: &ClientConnection, program: &str) -> String {
+fn caller_name(client: &ClientConnection, product: &str) -> String {
     let host = client.address.ip().to_canonical();
-    let place = match client.identity() {
+    let location = match client.identity() {
         Some(identity) => format!("{identity} at {host}"),
         None => host.to_string(),
     };
-    match program {
-        "" => place,
-        program => format!("{place}, {program}"),
+    match product {
+        "" => location,
+        product => format!("{location}, {product}"),
     }
 }
 
@@ -457,10 +460,10 @@ impl Cookie {
             .iter()
             .flat_map(|value| value.to_str())
             .flat_map(|value| value.split(';'));
-        let mut parts = pairs
+        let mut fields = pairs
             .find_map(|pair| pair.trim().strip_prefix(COOKIE_PREFIX))?
             .split('.');
-        let mut next = || u64::from_str_radix(parts.next()?, 16).ok();
+        let mut next = || u64::from_str_radix(fields.next()?, 16).ok();
         Some(Cookie {
             caller: next()?,
             list: next()?,

@@ -105,8 +105,7 @@ fn is_name(name: &str) -> bool {
 
 /// XML has no escape for most control characters.
 fn text(value: &Value) -> String {
-    let is_forbidden =
-        |letter: char| letter.is_control() || matches!(letter, '\u{fffe}' | '\u{ffff}');
+    let is_forbidden = |c: char| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}');
     match value {
         Value::String(text) => text.replace(is_forbidden, ""),
         other => other.to_string(),

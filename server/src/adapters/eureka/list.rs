@@ -73,13 +73,13 @@ pub(super) fn application(
 
     // The old Eureka still lists an instance for some time after the instance has moved here. That
     // entry is left out, so that the instance is not listed twice.
-    let has_moved = |info: &InstanceInfo| {
+    let has_migrated = |info: &InstanceInfo| {
         view.zip(mapping::instance_id(info.id()).ok())
             .is_some_and(|(view, id)| view.instances.get(&id).is_some())
     };
     let imported = imported
         .iter()
-        .filter(|info| !has_moved(info))
+        .filter(|info| !has_migrated(info))
         .cloned()
         .map(Member::Imported);
     match groups.iter_mut().max_by_key(|(weight, _)| *weight) {
@@ -91,7 +91,7 @@ pub(super) fn application(
         .iter()
         .map(|(weight, members)| (*weight, members.iter().map(Member::capacity).collect()))
         .collect();
-    let slots = slots::allot(&capacities).into_iter().flatten();
+    let slots = slots::allocate(&capacities).into_iter().flatten();
     let members = groups.into_iter().flat_map(|(_, members)| members);
     members
         .zip(slots)
@@ -103,7 +103,7 @@ pub(super) fn application(
 /// A delta that makes a client fetch the full list, because no list has its hash.
 ///
 /// py-eureka-client skips a delta that has the version of the last one. So each version is new.
-pub(super) fn wrong_delta(version: u32) -> Value {
+pub(super) fn mismatched_delta(version: u32) -> Value {
     applications(version, "FETCH_ALL_", &[])
 }
 
@@ -135,7 +135,7 @@ impl List {
     pub(super) fn has_eureka_instances(&self) -> bool {
         let mut entries = self.applications.values().flat_map(BTreeMap::values);
         entries.any(|entry| match &entry.member {
-            Member::Registered(instance) => mapping::is_of_eureka(instance),
+            Member::Registered(instance) => mapping::is_eureka_instance(instance),
             Member::Imported(_) => true,
         })
     }
@@ -181,7 +181,7 @@ impl List {
     pub(super) fn write_xml(&self, output: &mut dyn Write) -> io::Result<()> {
         output.write_all(b"<applications>")?;
         Format::Xml.write("versions__delta", &1, output)?;
-        Format::Xml.write("apps__hashcode", &self.hash_of_up(), output)?;
+        Format::Xml.write("apps__hashcode", &self.up_hashcode(), output)?;
         for application in self
             .services()
             .filter_map(|service| self.application(service))
@@ -224,7 +224,7 @@ impl List {
         entries: impl Iterator<Item = InstanceInfo>,
         output: &mut dyn Write,
     ) -> io::Result<()> {
-        let up = self.hash_of_up();
+        let up = self.up_hashcode();
         write!(
             output,
             r#"{{"applications":{{"versions__delta":"1","apps__hashcode":"UNKNOWN_1_{up}","application":["#
@@ -246,7 +246,7 @@ impl List {
     }
 
     /// The part of Eureka's hash that counts the entries with the status UP.
-    fn hash_of_up(&self) -> String {
+    fn up_hashcode(&self) -> String {
         match self.entries {
             0 => String::new(),
             count => format!("UP_{count}_"),

@@ -53,16 +53,16 @@ pub(super) fn service(app: &str) -> Result<ServiceName, Invalid> {
 }
 
 pub(super) fn instance_id(original: &str) -> Result<InstanceId, Invalid> {
-    let is_special = |letter: char| !letter.is_ascii_alphanumeric();
-    let legal = original
+    let is_special = |c: char| !c.is_ascii_alphanumeric();
+    let sanitized = original
         .trim_matches(is_special)
-        .replace(|letter| is_special(letter) && !".-".contains(letter), "_");
+        .replace(|c| is_special(c) && !".-".contains(c), "_");
     let rule = "must have a letter or digit, and at most 253 characters";
-    InstanceId::parse(&legal)
+    InstanceId::parse(&sanitized)
         .map_err(|_| Invalid::new("eureka.instance.instance-id", original, rule))
 }
 
-pub(super) fn is_of_eureka(instance: &Instance) -> bool {
+pub(super) fn is_eureka_instance(instance: &Instance) -> bool {
     instance.metadata().get(ID_KEY).is_some()
 }
 

@@ -14,15 +14,15 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Reason};
 
 use super::bridge::{Bridge, Forward};
-use super::first_minute::FirstMinute;
 use super::instance_info::{InstanceInfo, InstanceStatus};
-use super::mapping::{self, is_of_eureka};
+use super::mapping::{self, is_eureka_instance};
 use super::settings::{ServicePattern, any_matches};
-use crate::api::Parts;
+use super::warmup::Warmup;
+use crate::api::Components;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::errors::from_invalid;
-use crate::instances::writer::{InstanceWriter, RegistersAgain};
+use crate::instances::writer::{InstanceWriter, Reregistration};
 use crate::wall_clock;
 
 /// The reason that the history shows for a drain by Eureka's API. No decision depends on this text.
@@ -30,13 +30,13 @@ const DRAIN_REASON: &str = "its status was set by Eureka's API";
 
 /// Of two guessed routes, the one with the earlier time wins. This delay of several centuries is
 /// added to the time of a client without TLS, so that its guess loses against any client with TLS.
-const PLAINTEXT_LATER_MS: u64 = 1 << 44;
+const PLAINTEXT_OFFSET_MS: u64 = 1 << 44;
 
 #[derive(Debug)]
 pub(super) struct Registrar {
-    pub(super) parts: Parts,
+    pub(super) components: Components,
     pub(super) plaintext: Vec<ServicePattern>,
-    pub(super) first_minute: Arc<FirstMinute>,
+    pub(super) warmup: Arc<Warmup>,
     pub(super) bridge: Option<Arc<Bridge>>,
 }
 
@@ -66,7 +66,7 @@ impl Registrar {
             original_id,
         };
         if target.is_plaintext() && !any_matches(&self.plaintext, &target.service) {
-            return Err(target.denial("--eureka-plaintext does not name this service"));
+            return Err(target.permission_denied("--eureka-plaintext does not name this service"));
         }
         Ok(target)
     }
@@ -75,11 +75,11 @@ impl Registrar {
 impl Target<'_> {
     /// Registers the instance. A client also sends each new status in this way.
     pub(super) async fn register(&self, info: &InstanceInfo) -> Result<(), Status> {
-        let parts = self.parts();
+        let components = self.components();
         self.client.require_service(&self.service)?;
         let mut command = mapping::to_command(info).map_err(from_invalid)?;
-        parts.cluster.raft.room_for(1)?;
-        parts.cluster.raft.read_barrier().await?;
+        components.cluster.raft.check_capacity(1)?;
+        components.cluster.raft.read_barrier().await?;
 
         let before = self.stored_instance();
         self.check_conflicts(&command, before.as_deref())?;
@@ -91,7 +91,7 @@ impl Target<'_> {
             .as_ref()
             .map(|before| mapping::to_info(&self.service, before));
         let times = |info: &InstanceInfo| (info.last_updated_timestamp, info.last_dirty_timestamp);
-        let is_outdated = stored
+        let is_stale = stored
             .as_ref()
             .is_some_and(|stored| times(stored) > times(info));
         let is_same_process = stored
@@ -101,7 +101,7 @@ impl Target<'_> {
         // An outdated request is ignored in two cases: a replica that hung delivers it late, or a
         // process reports DOWN after its successor has registered. Applying it would overwrite the
         // newer state.
-        if is_outdated && (is_same_process || is_down(info.status)) {
+        if is_stale && (is_same_process || is_down(info.status)) {
             return Ok(());
         }
 
@@ -122,7 +122,7 @@ impl Target<'_> {
             self.declare_draining(lease).await?;
         }
 
-        self.end_earlier_drain(info).await?;
+        self.clear_previous_drain(info).await?;
         self.forward(Forward::Change);
         Ok(())
     }
@@ -150,13 +150,13 @@ impl Target<'_> {
         status: InstanceStatus,
         last_dirty_timestamp: i64,
     ) -> Result<(), Status> {
-        let parts = self.parts();
+        let components = self.components();
         self.client.require_service(&self.service)?;
-        parts.cluster.require_caught_up()?;
+        components.cluster.require_caught_up()?;
 
         let Some(instance) = self.stored_instance() else {
-            self.registrar.first_minute.note_earlier_client();
-            return Err(self.unknown());
+            self.registrar.warmup.record_existing_client();
+            return Err(self.not_found());
         };
         self.check_owner(&instance)?;
 
@@ -168,17 +168,20 @@ impl Target<'_> {
         let stays_down = is_down(status) && instance.status() == instance::Status::Draining;
         let is_up_again = status == InstanceStatus::Up && stored.status == InstanceStatus::Down;
         if is_up_again || (!stays_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
-            return Err(self.unknown());
+            return Err(self.not_found());
         }
 
-        let lost = parts
+        let lost = components
             .instances
             .keepalives
-            .renew(&parts.cluster.raft, vec![instance.lease_key(&self.service)])
+            .renew(
+                &components.cluster.raft,
+                vec![instance.lease_key(&self.service)],
+            )
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         if !lost.is_empty() {
-            return Err(self.unknown());
+            return Err(self.not_found());
         }
 
         self.forward(Forward::Keepalive);
@@ -224,11 +227,11 @@ impl Target<'_> {
 
     /// The entry of the instance, even if the instance gets no calls.
     pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
-        self.parts().cluster.require_caught_up()?;
+        self.components().cluster.require_caught_up()?;
         let instance = self
             .stored_instance()
-            .filter(|instance| is_of_eureka(instance))
-            .ok_or_else(|| self.unknown())?;
+            .filter(|instance| is_eureka_instance(instance))
+            .ok_or_else(|| self.not_found())?;
 
         let overridden = if instance.force_drained {
             InstanceStatus::OutOfService
@@ -246,7 +249,7 @@ impl Target<'_> {
         // A client with a certificate may replace an instance that registered without TLS.
         // Otherwise anybody could block an id by registering it first.
         if let Some(before) = before
-            && (self.client.identity().is_none() || !came_as_plaintext(before))
+            && (self.client.identity().is_none() || !is_plaintext_registration(before))
         {
             self.check_owner(before)?;
         }
@@ -254,28 +257,28 @@ impl Target<'_> {
         // The registry removes an instance whose address another one registers. A client without
         // TLS must not be able to remove an instance with a certificate in that way.
         let takes_address = |other: &Arc<Instance>| {
-            *other.address() == command.instance.address && !came_as_plaintext(other)
+            *other.address() == command.instance.address && !is_plaintext_registration(other)
         };
         if self.is_plaintext()
             && self
-                .parts()
+                .components()
                 .cluster
                 .raft
                 .registry()
                 .service(&self.service)
                 .is_some_and(|service| service.instances().any(takes_address))
         {
-            return Err(self.denial("an instance with a certificate has this address"));
+            return Err(self.permission_denied("an instance with a certificate has this address"));
         }
         Ok(())
     }
 
     async fn grant_lease(&self, mut first: Register) -> Result<Revision, Status> {
         first.at_ms = wall_clock::now_ms();
-        let again = if self.registrar.first_minute.is_running(self.parts()) {
-            RegistersAgain::AfterLostData
+        let again = if self.registrar.warmup.is_active(self.components()) {
+            Reregistration::AfterLostData
         } else {
-            RegistersAgain::ForEachStatus
+            Reregistration::ForEachStatus
         };
         let batch = RegisterBatch {
             first,
@@ -287,14 +290,14 @@ impl Target<'_> {
     /// Guesses the route of a cluster that has lost its data. Eureka's clients cannot report the
     /// route, so each proposes its own group with its start time, and the oldest release wins.
     fn guess_route(&self, command: &Register, info: &InstanceInfo) -> Option<KnownRoute> {
-        let registry = self.parts().cluster.raft.registry();
+        let registry = self.components().cluster.raft.registry();
         let mut others = registry
             .service(&self.service)
             .into_iter()
             .flat_map(|service| service.instances());
-        let may_guess = self.registrar.first_minute.is_running(self.parts())
+        let can_guess = self.registrar.warmup.is_active(self.components())
             && info.status == InstanceStatus::Up
-            && (!self.is_plaintext() || others.all(|other| came_as_plaintext(other)));
+            && (!self.is_plaintext() || others.all(|other| is_plaintext_registration(other)));
 
         // The earlier of the two timestamps is taken as the start, because Spring sets
         // `lastDirtyTimestamp` to the present before it registers again.
@@ -303,12 +306,12 @@ impl Target<'_> {
             .filter(|at_ms| *at_ms > 0);
         let started_ms = times.min().map_or(wall_clock::now_ms(), i64::unsigned_abs);
         let delay_ms = if self.is_plaintext() {
-            PLAINTEXT_LATER_MS
+            PLAINTEXT_OFFSET_MS
         } else {
             0
         };
-        let since_ms = started_ms.min(PLAINTEXT_LATER_MS) + delay_ms;
-        may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
+        let since_ms = started_ms.min(PLAINTEXT_OFFSET_MS) + delay_ms;
+        can_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
     }
 
     /// Ends a drain that was set for an earlier process, as Eureka does. Otherwise a rolling
@@ -316,7 +319,7 @@ impl Target<'_> {
     ///
     /// A client without timestamps registers only at its start or after a lost
     /// lease, so each of its registrations counts as a new process.
-    async fn end_earlier_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
+    async fn clear_previous_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
         let process = info.last_updated_timestamp;
         match self.drain().and_then(|drain| drain.process) {
             Some(drained) if process == 0 || process != drained => {
@@ -328,7 +331,7 @@ impl Target<'_> {
     }
 
     fn drain(&self) -> Option<Drain> {
-        let registry = self.parts().cluster.raft.registry();
+        let registry = self.components().cluster.raft.registry();
         let (_, drain) = registry
             .service(&self.service)?
             .drains()
@@ -340,7 +343,7 @@ impl Target<'_> {
         let change = Change {
             author: Author {
                 actor: Actor::parse(&self.client.address.ip().to_string()).map_err(from_invalid)?,
-                identity: self.client.proven()?,
+                identity: self.client.authenticated_identity()?,
             },
             reason: Reason::parse(reason).map_err(from_invalid)?,
             at_ms: wall_clock::now_ms(),
@@ -361,17 +364,17 @@ impl Target<'_> {
     /// The current instance, if it is the one that the client means.
     async fn instance_to_change(&self) -> Result<Arc<Instance>, Status> {
         self.client.require_service(&self.service)?;
-        self.parts().cluster.raft.read_barrier().await?;
-        let instance = self.stored_instance().ok_or_else(|| self.unknown())?;
+        self.components().cluster.raft.read_barrier().await?;
+        let instance = self.stored_instance().ok_or_else(|| self.not_found())?;
         self.check_owner(&instance)?;
         Ok(instance)
     }
 
     fn check_owner(&self, instance: &Instance) -> Result<(), Status> {
-        if self.is_plaintext() && !came_as_plaintext(instance) {
-            return Err(self.denial("the instance has registered with a certificate"));
+        if self.is_plaintext() && !is_plaintext_registration(instance) {
+            return Err(self.permission_denied("the instance has registered with a certificate"));
         }
-        if !is_of_eureka(instance) || mapping::original_id(instance) != self.original_id {
+        if !is_eureka_instance(instance) || mapping::original_id(instance) != self.original_id {
             let service = &self.service;
             let id = &self.id;
             return Err(Status::failed_precondition(format!(
@@ -382,11 +385,11 @@ impl Target<'_> {
     }
 
     fn writer(&self) -> InstanceWriter<'_> {
-        self.parts().writer(self.client)
+        self.components().writer(self.client)
     }
 
     fn stored_instance(&self) -> Option<Arc<Instance>> {
-        self.parts()
+        self.components()
             .cluster
             .raft
             .registry()
@@ -401,23 +404,23 @@ impl Target<'_> {
         }
     }
 
-    fn parts(&self) -> &Parts {
-        &self.registrar.parts
+    fn components(&self) -> &Components {
+        &self.registrar.components
     }
 
     fn is_plaintext(&self) -> bool {
         self.client.subject == Subject::EurekaPlaintext
     }
 
-    fn denial(&self, reason: &str) -> Status {
+    fn permission_denied(&self, reason: &str) -> Status {
         let service = self.service.as_str();
         let message = format!(
             "this request for {service} needs TLS, because {reason}. To make a certificate: trimtab cert issue service/{service} --pkcs12 --out DIR"
         );
-        self.client.refusal("Registration", Some(service), message)
+        self.client.deny("Registration", Some(service), message)
     }
 
-    fn unknown(&self) -> Status {
+    fn not_found(&self) -> Status {
         Status::not_found(format!(
             "instance {} of {} is not registered, or has changed",
             self.id, self.service
@@ -429,8 +432,8 @@ fn is_down(status: InstanceStatus) -> bool {
     !matches!(status, InstanceStatus::Up | InstanceStatus::Starting)
 }
 
-fn came_as_plaintext(instance: &Instance) -> bool {
+fn is_plaintext_registration(instance: &Instance) -> bool {
     instance.registered_by().as_str().is_empty()
         && instance.origin().is_none()
-        && is_of_eureka(instance)
+        && is_eureka_instance(instance)
 }

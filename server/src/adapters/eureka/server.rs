@@ -25,13 +25,13 @@ use tracing::info;
 use super::acks::Acks;
 use super::bridge::{Bridge, Upstream};
 use super::callers::Audience;
-use super::fetch::{Feed, Wanted, document};
+use super::fetch::{Feed, FetchTarget, document};
 use super::format::Format;
 use super::instance_info::{InstanceInfo, InstanceStatus};
 use super::mapping;
 use super::registration::Registrar;
 use super::settings::EurekaSettings;
-use crate::api::Parts;
+use crate::api::Components;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::errors::from_invalid;
@@ -44,7 +44,7 @@ use crate::net::port::Port;
 const TICK: Duration = Duration::from_millis(250);
 
 /// A stopping replica waits for open requests at most this time.
-const STOP_WITHIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct EurekaServer {
@@ -89,25 +89,25 @@ impl EurekaServer {
     }
 
     /// Serves until the replica stops.
-    pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
+    pub(crate) async fn run(self, acceptor: Acceptor, components: Components) {
         info!(address = %self.address, "serving Eureka's API");
 
         let settings = self.settings;
-        let first_minute = Arc::default();
+        let warmup = Arc::default();
         let (bridge, bridging) = self
             .upstream
-            .map(|upstream| Bridge::new(parts.clone(), upstream, settings.import.clone()))
+            .map(|upstream| Bridge::new(components.clone(), upstream, settings.import.clone()))
             .unzip();
 
-        let acks = Acks::register(&parts.callers.connected);
+        let acks = Acks::register(&components.callers.connected);
         let feed = |audience| {
             Feed::new(
-                parts.clone(),
+                components.clone(),
                 Arc::clone(&acks),
                 audience,
                 settings.clone(),
                 bridge.clone(),
-                Arc::clone(&first_minute),
+                Arc::clone(&warmup),
             )
         };
 
@@ -118,33 +118,37 @@ impl EurekaServer {
             trusted: feed(Audience::Trusted),
             plaintext: feed(Audience::Plaintext),
             registrar: Registrar {
-                parts: parts.clone(),
+                components: components.clone(),
                 plaintext: settings.plaintext,
-                first_minute,
+                warmup,
                 bridge,
             },
         };
 
         let background = async {
-            let tasks =
-                async { tokio::join!(update_acks(&parts, &acks), OptionFuture::from(bridging)) };
-            parts.cluster.stop.run_until_cancelled(tasks).await;
-            sleep(STOP_WITHIN).await;
+            let tasks = async {
+                tokio::join!(
+                    update_acks(&components, &acks),
+                    OptionFuture::from(bridging)
+                )
+            };
+            components.cluster.stop.run_until_cancelled(tasks).await;
+            sleep(SHUTDOWN_TIMEOUT).await;
         };
         tokio::select! {
-            () = acceptor.serve(self.listener, port, routes(api).into(), Handle::current(), parts.cluster.stop.clone()) => {}
+            () = acceptor.serve(self.listener, port, routes(api).into(), Handle::current(), components.cluster.stop.clone()) => {}
             () = background => {}
         }
     }
 }
 
-async fn update_acks(parts: &Parts, acks: &Acks) {
+async fn update_acks(components: &Components, acks: &Acks) {
     loop {
         sleep(TICK).await;
         acks.expire(
-            &parts.callers.connected,
-            parts.cluster.started.elapsed(),
-            parts.cluster.raft.registry().applied().index,
+            &components.callers.connected,
+            components.cluster.started.elapsed(),
+            components.cluster.raft.registry().applied().index,
         );
     }
 }
@@ -161,13 +165,13 @@ fn routes(api: Api) -> Router {
             .route(
                 &format!("{apps}/{{app}}"),
                 post(register)
-                    .route_layer(map_response(explain))
+                    .route_layer(map_response(add_rejection_reason))
                     .get(application),
             )
             .route(
                 &format!("{apps}/{{app}}/{{id}}"),
                 put(renew)
-                    .route_layer(map_response(explain))
+                    .route_layer(map_response(add_rejection_reason))
                     .get(instance)
                     .delete(deregister),
             )
@@ -178,13 +182,13 @@ fn routes(api: Api) -> Router {
     }
 
     router
-        .route_layer(map_request(refuse_web_pages))
+        .route_layer(map_request(reject_browser_requests))
         .with_state(Arc::new(api))
 }
 
 /// Refuses requests with the header `Origin`, which browsers set. Without TLS, any page in an
 /// engineer's browser could otherwise register instances.
-async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
+async fn reject_browser_requests(request: Request) -> Result<Request, HttpError> {
     if request.headers().contains_key(ORIGIN) {
         return Err(Status::permission_denied("this port takes no requests of web pages").into());
     }
@@ -195,18 +199,18 @@ async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
 ///
 /// Spring logs neither the body nor the reason phrase of an error, but it does log a `Location`
 /// that is not a valid URI. Other clients ignore that header in an error.
-async fn explain(method: Method, mut response: Response) -> Response {
+async fn add_rejection_reason(method: Method, mut response: Response) -> Response {
     let status = response.status();
     if !status.is_client_error() || status == StatusCode::NOT_FOUND {
         return response;
     }
-    let Some(refusal) = response.extensions().get::<Status>() else {
+    let Some(rejection) = response.extensions().get::<Status>() else {
         return response;
     };
 
     let reason = format!(
         "Trimtab refuses the registration: {:.500}",
-        refusal.message()
+        rejection.message()
     );
     if let Ok(value) = HeaderValue::try_from(reason) {
         response.headers_mut().insert(LOCATION, value);
@@ -225,22 +229,22 @@ impl Api {
         &self,
         client: &ClientConnection,
         request: &http::request::Parts,
-        wanted: Wanted,
+        target: FetchTarget,
     ) -> Response {
         let feed = match client.subject {
             Subject::EurekaPlaintext => &self.plaintext,
             _ => &self.trusted,
         };
-        feed.respond(client, request, &wanted).await
+        feed.respond(client, request, &target).await
     }
 }
 
 async fn full_list(api: Shared, client: Client, request: http::request::Parts) -> Response {
-    api.fetch(&client, &request, Wanted::All).await
+    api.fetch(&client, &request, FetchTarget::All).await
 }
 
 async fn delta(api: Shared, client: Client, request: http::request::Parts) -> Response {
-    api.fetch(&client, &request, Wanted::Delta).await
+    api.fetch(&client, &request, FetchTarget::Delta).await
 }
 
 async fn application(
@@ -251,7 +255,7 @@ async fn application(
 ) -> Result<Response, HttpError> {
     let service = mapping::service(&app).map_err(from_invalid)?;
     Ok(api
-        .fetch(&client, &request, Wanted::Application(service))
+        .fetch(&client, &request, FetchTarget::Application(service))
         .await)
 }
 
@@ -263,7 +267,9 @@ async fn vip(
     request: http::request::Parts,
 ) -> Result<Response, HttpError> {
     let service = mapping::service(&name).map_err(from_invalid)?;
-    Ok(api.fetch(&client, &request, Wanted::Vip(service)).await)
+    Ok(api
+        .fetch(&client, &request, FetchTarget::Vip(service))
+        .await)
 }
 
 async fn register(

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum XdsError {
@@ -15,7 +15,7 @@ pub enum XdsError {
         hint: &'static str,
     },
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] AdmissionError),
     /// A request could not be read.
     #[error("{1}")]
     Request(tonic::Code, String),

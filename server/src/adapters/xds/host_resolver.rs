@@ -17,17 +17,17 @@ use trimtab_registry::name::{Address, ServiceName};
 use trimtab_registry::view::ServiceView;
 
 /// Interval between two lookups of a name.
-const REFRESH_EVERY: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Timeout of a lookup. After a failure the previous address stays.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A service waits for its first lookups at most this time. Then instances whose names are not
 /// resolved are left out.
-const PENDING_MAX: Duration = Duration::from_secs(5);
+const PENDING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often to look for services that have waited too long.
-const PENDING_CHECK: Duration = Duration::from_secs(1);
+const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of unused names that a service may have before they are dropped.
 const UNUSED_MAX: usize = 1_000;
@@ -70,7 +70,7 @@ struct Hosts {
     is_busy: bool,
     /// Since when there have always been names whose first lookup is in progress.
     pending_since: Option<Instant>,
-    /// Whether the service has waited for longer than [`PENDING_MAX`]. While this is set, new names
+    /// Whether the service has waited for longer than [`PENDING_TIMEOUT`]. While this is set, new names
     /// begin no new wait. Otherwise one service could delay all updates of a client.
     is_overdue: bool,
 }
@@ -126,22 +126,22 @@ impl HostResolver {
     }
 
     /// Ends the wait of services that have waited too long.
-    fn end_waits(&self) {
+    fn expire_pending(&self) {
         let mut services = self.services();
-        let mut has_ended_any = false;
+        let mut any_expired = false;
         for hosts in services.values_mut() {
             if !hosts.is_overdue
                 && hosts
                     .pending_since
-                    .is_some_and(|since| since.elapsed() >= PENDING_MAX)
+                    .is_some_and(|since| since.elapsed() >= PENDING_TIMEOUT)
             {
                 hosts.is_overdue = true;
-                has_ended_any = true;
+                any_expired = true;
             }
         }
         drop(services);
 
-        if has_ended_any {
+        if any_expired {
             self.rounds.send_modify(|round| *round += 1);
         }
     }
@@ -160,18 +160,18 @@ impl HostResolver {
     pub(super) async fn run(&self) {
         let permits = Semaphore::new(SERVICES_MAX);
         let mut rounds = FuturesUnordered::new();
-        let mut refresh = interval(REFRESH_EVERY);
+        let mut refresh = interval(REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut check = interval(PENDING_CHECK);
+        let mut check = interval(PENDING_CHECK_INTERVAL);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             let new_rounds = tokio::select! {
-                _ = refresh.tick() => self.begin_rounds(|_| true),
-                () = self.new_names.notified() => self.begin_rounds(|hosts| hosts.has_new),
+                _ = refresh.tick() => self.start_rounds(|_| true),
+                () = self.new_names.notified() => self.start_rounds(|hosts| hosts.has_new),
                 Some(()) = rounds.next() => continue,
                 _ = check.tick() => {
-                    self.end_waits();
+                    self.expire_pending();
                     continue;
                 }
             };
@@ -189,7 +189,7 @@ impl HostResolver {
 
     /// Begins a round for each service that has none in progress and is `due`. Returns the names
     /// to look up for each of these services.
-    fn begin_rounds(&self, due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
+    fn start_rounds(&self, due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
         let mut new_rounds = Vec::new();
         for (service, hosts) in &mut *self.services() {
             if !hosts.is_busy && due(hosts) {
@@ -284,8 +284,8 @@ mod tests {
         let named = address("localhost:80");
         assert_eq!(hosts.find(&service, &named), (Resolution::Pending, true));
         let mut rounds = hosts.rounds();
-        let looking = Arc::clone(&hosts);
-        let task = tokio::spawn(async move { looking.run().await });
+        let resolver = Arc::clone(&hosts);
+        let task = tokio::spawn(async move { resolver.run().await });
         rounds.changed().await.expect("it runs");
         task.abort();
         let (Resolution::Address(found), true) = hosts.find(&service, &named) else {
@@ -305,8 +305,8 @@ mod tests {
         let rounds = hosts.rounds();
         for number in 0..5 {
             assert_eq!(find(number), Resolution::Pending);
-            tokio::time::advance(PENDING_CHECK).await;
-            hosts.end_waits();
+            tokio::time::advance(PENDING_CHECK_INTERVAL).await;
+            hosts.expire_pending();
         }
         assert!(rounds.has_changed().expect("it runs"));
         assert_eq!(

@@ -20,7 +20,7 @@ pub(super) enum LoadReader {
     /// Each attempt with 5xx or without a response is an error.
     Envoy,
     /// This Envoy exports its calls, so they must not count again.
-    OnlyInFlight,
+    InFlightOnly,
 }
 
 impl LoadReader {
@@ -28,7 +28,7 @@ impl LoadReader {
         match (client.is_envoy(), client.edge.exports_requests) {
             (false, _) => LoadReader::Grpc,
             (true, false) => LoadReader::Envoy,
-            (true, true) => LoadReader::OnlyInFlight,
+            (true, true) => LoadReader::InFlightOnly,
         }
     }
 
@@ -40,11 +40,11 @@ impl LoadReader {
         let mut report = Report::default();
         for cluster in clusters {
             let find = |region: &str| Target::find(&cluster.cluster_name, region, &latest);
-            if self != LoadReader::OnlyInFlight
+            if self != LoadReader::InFlightOnly
                 && cluster.total_dropped_requests > 0
                 && let Some(target) = find("")
             {
-                report.add_refused(&target, cluster.total_dropped_requests);
+                report.add_dropped(&target, cluster.total_dropped_requests);
             }
 
             for stats in &cluster.upstream_locality_stats {
@@ -70,7 +70,7 @@ impl LoadReader {
             last_request_age: (requests > 0).then_some(Duration::ZERO),
             ..Load::default()
         };
-        if self == LoadReader::OnlyInFlight {
+        if self == LoadReader::InFlightOnly {
             return activity;
         }
 

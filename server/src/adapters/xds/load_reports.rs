@@ -45,7 +45,7 @@ impl Drop for LoadReports {
             let now = self.shared.started.elapsed();
             self.shared
                 .callers
-                .broke(now, reporter.connection, self.client.identity());
+                .mark_broken(now, reporter.connection, self.client.identity());
         }
     }
 }
@@ -110,8 +110,8 @@ impl Stream for LoadReports {
         }
 
         let is_first = self.reporter.is_none();
-        if let Err(refused) = self.add(now, &report) {
-            return Poll::Ready(Some(Err(refused)));
+        if let Err(status) = self.add(now, &report) {
+            return Poll::Ready(Some(Err(status)));
         }
 
         if is_first {
@@ -139,7 +139,7 @@ impl Reporter {
 
         // Several processes can have the same node id.
         let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
-        let name = connection.own_id(&client.name);
+        let name = connection.qualified_id(&client.name);
         Ok(Reporter {
             reader: LoadReader::new(&client),
             source: connection.source_of_requests(&client.part_of),

@@ -30,10 +30,10 @@ pub struct Transport<'a> {
 /// How the calls of a cluster have chosen their group. Load reports name the cluster, so each has
 /// its own clusters.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Chosen {
-    ByWeight,
+pub enum RoutedBy {
+    Weight,
     /// A rule or the host of the request names the group. No other group takes these calls.
-    ByName,
+    Name,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -78,13 +78,13 @@ pub fn cluster(
     service: &ServiceName,
     group: &GroupName,
     transport: Transport<'_>,
-    chosen: Chosen,
+    routed_by: RoutedBy,
 ) -> String {
     let mut name = format!("{service}/{group}");
-    let by_name = (chosen == Chosen::ByName).then_some(BY_NAME);
+    let by_name = (routed_by == RoutedBy::Name).then_some(BY_NAME);
     let protocol = transport.protocol.map(Protocol::as_str);
-    for mark in by_name.into_iter().chain(protocol) {
-        name.extend(["+", mark]);
+    for marker in by_name.into_iter().chain(protocol) {
+        name.extend(["+", marker]);
     }
 
     if let Some(identity) = transport.identity {
@@ -106,20 +106,20 @@ pub fn group(cluster: &str) -> Option<(ServiceName, GroupName)> {
 }
 
 /// How the calls of a cluster have chosen their group.
-pub fn chosen(cluster: &str) -> Chosen {
-    if marks(cluster).any(|mark| mark == BY_NAME) {
-        Chosen::ByName
+pub fn routed_by(cluster: &str) -> RoutedBy {
+    if markers(cluster).any(|marker| marker == BY_NAME) {
+        RoutedBy::Name
     } else {
-        Chosen::ByWeight
+        RoutedBy::Weight
     }
 }
 
 /// The protocol in a cluster name.
 pub fn protocol(cluster: &str) -> Option<Protocol> {
-    marks(cluster).find_map(Protocol::parse)
+    markers(cluster).find_map(Protocol::parse)
 }
 
-fn marks(cluster: &str) -> impl Iterator<Item = &str> {
+fn markers(cluster: &str) -> impl Iterator<Item = &str> {
     let group = cluster.split('/').nth(1).unwrap_or_default();
     group.split('+').skip(1)
 }
@@ -135,7 +135,7 @@ pub fn instance(sub_zone: &str) -> Option<InstanceId> {
 }
 
 /// The service that the name of a resource of this type is about.
-pub fn named_by(kind: Type, name: &str) -> Option<ServiceName> {
+pub fn resource_service(kind: Type, name: &str) -> Option<ServiceName> {
     match kind {
         Type::Cluster | Type::Endpoints => Some(group(name)?.0),
         Type::Listener | Type::Route => service(name),
@@ -201,16 +201,16 @@ mod tests {
                 identity: parsed.as_ref(),
                 protocol: None,
             };
-            assert_eq!(cluster(&service, &name, transport, Chosen::ByWeight), text);
-            assert_eq!((chosen(text), protocol(text)), (Chosen::ByWeight, None));
+            assert_eq!(cluster(&service, &name, transport, RoutedBy::Weight), text);
+            assert_eq!((routed_by(text), protocol(text)), (RoutedBy::Weight, None));
 
             let transport = Transport {
                 protocol: Some(Protocol::Http1),
                 ..transport
             };
-            let marked = cluster(&service, &name, transport, Chosen::ByName);
+            let marked = cluster(&service, &name, transport, RoutedBy::Name);
             assert_eq!(group(&marked), Some((service, name)));
-            assert_eq!(chosen(&marked), Chosen::ByName);
+            assert_eq!(routed_by(&marked), RoutedBy::Name);
             assert_eq!(protocol(&marked), transport.protocol);
             assert_eq!(tls_identity(&marked).as_deref(), identity);
             assert_eq!(tls_identity(text).as_deref(), identity);

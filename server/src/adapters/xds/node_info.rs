@@ -7,12 +7,12 @@ use prost_types::Value;
 use prost_types::value::Kind;
 use trimtab_proto::xds::discovery::v3::Node;
 use trimtab_proto::xds::discovery::v3::node::UserAgentVersionType;
-use trimtab_registry::printable::{chosen_name, shortened};
+use trimtab_registry::printable::{sanitize_client_name, shortened};
 
 use crate::adapters::xds::edge_config::{EdgeConfig, text};
 use crate::adapters::xds::error::XdsError;
-use crate::adapters::xds::program::Program;
 use crate::adapters::xds::upstream_tls::CertificateSource;
+use crate::adapters::xds::user_agent::UserAgent;
 use crate::callers::counts::Origin;
 use crate::callers::kind::CallerKind;
 
@@ -32,7 +32,7 @@ pub struct ClientInfo {
     pub name: String,
     /// Program and version, such as `envoy 1.40.0`.
     pub kind: String,
-    pub program: Program,
+    pub user_agent: UserAgent,
     /// The zone of its locality. May be empty.
     pub zone: String,
     /// `trimtab.part_of` in the node metadata, as in `trimtab.v1.Hello`.
@@ -59,10 +59,10 @@ impl ClientInfo {
         };
 
         Ok(ClientInfo {
-            name: chosen_name(&node.id),
-            program: Program::from_kind(&kind),
+            name: sanitize_client_name(&node.id),
+            user_agent: UserAgent::from_kind(&kind),
             kind,
-            zone: chosen_name(&node.locality.unwrap_or_default().zone),
+            zone: sanitize_client_name(&node.locality.unwrap_or_default().zone),
             part_of: match fields.get("part_of").and_then(|value| value.kind.as_ref()) {
                 Some(Kind::StringValue(text)) => shortened(text, PART_OF_BYTES_MAX),
                 _ => String::new(),
@@ -77,13 +77,13 @@ impl ClientInfo {
         CallerKind {
             name: self.kind.clone(),
             protocol: "xds",
-            profile: Some(self.program.profile()),
+            profile: Some(self.user_agent.profile()),
             origin: Origin::WithBackoff(format!("{name} ({}) at {host}", self.kind).into()),
         }
     }
 
     pub fn is_envoy(&self) -> bool {
-        self.program.is_envoy()
+        self.user_agent.is_envoy()
     }
 }
 
@@ -148,7 +148,7 @@ mod tests {
         let fields = fields
             .iter()
             .map(|(key, value)| ((*key).to_owned(), value.clone()));
-        let said = value(Kind::StructValue(Struct {
+        let settings = value(Kind::StructValue(Struct {
             fields: fields.collect(),
         }));
         let version = SemanticVersion {
@@ -164,7 +164,7 @@ mod tests {
             user_agent_name: "envoy".to_owned(),
             user_agent_version_type: Some(UserAgentVersionType::UserAgentBuildVersion(build)),
             metadata: Some(Struct {
-                fields: [("trimtab".to_owned(), said)].into(),
+                fields: [("trimtab".to_owned(), settings)].into(),
             }),
             ..Node::default()
         }
@@ -197,24 +197,24 @@ mod tests {
 
             let kind = client.caller_kind("web", [127, 0, 0, 1].into());
             assert_ne!(kind.name, "");
-            assert_eq!(kind.profile, Some(Program::default().profile()));
+            assert_eq!(kind.profile, Some(UserAgent::default().profile()));
         }
     }
 
     #[test]
     fn invalid_metadata_is_refused_with_the_field() {
-        let refused = |key, value| {
+        let rejected = |key, value| {
             ClientInfo::from_node(node(&[(key, value)]))
                 .expect_err("invalid")
                 .to_string()
         };
-        assert!(refused("listen", string("8080")).contains("trimtab.listen"));
-        assert!(refused("services", string("catalog")).contains("trimtab.services"));
+        assert!(rejected("listen", string("8080")).contains("trimtab.listen"));
+        assert!(rejected("services", string("catalog")).contains("trimtab.services"));
         let services = vec![string("catalog"); SERVICES_MAX + 1];
         let services = value(Kind::ListValue(ListValue { values: services }));
-        assert!(refused("services", services).contains("at most 1024 names"));
-        assert!(refused("sticky_cookie", string("a\"b")).contains("trimtab.sticky_cookie"));
-        assert!(refused("group_names", string("no")).contains("trimtab.group_names"));
-        assert!(refused("certificates", string("file")).contains("trimtab.certificates"));
+        assert!(rejected("services", services).contains("at most 1024 names"));
+        assert!(rejected("sticky_cookie", string("a\"b")).contains("trimtab.sticky_cookie"));
+        assert!(rejected("group_names", string("no")).contains("trimtab.group_names"));
+        assert!(rejected("certificates", string("file")).contains("trimtab.certificates"));
     }
 }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trimtab_load::dependencies::Requests;
-use trimtab_load::load::{Called, Load};
-use trimtab_load::samples::Sampled;
+use trimtab_load::load::{Load, TargetGroup};
+use trimtab_load::samples::SampleKey;
 use trimtab_load::table::Row;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::requests::Status;
 use trimtab_registry::name::{GroupName, ServiceName};
 
-use super::names::{self, Chosen};
+use super::names::{self, RoutedBy};
 use crate::callers::connected::in_flight::RequestsByGroup;
-use crate::callers::reports::totals::{Reported, Subject};
+use crate::callers::reports::totals::{ReportedLoad, Subject};
 use crate::callers::views::encoded_view::Published;
 
 #[derive(Debug, Default)]
 pub(super) struct Report {
-    pub(super) loads: HashMap<Subject, Reported>,
+    pub(super) loads: HashMap<Subject, ReportedLoad>,
     pub(super) in_flight: RequestsByGroup,
     /// Only from a gateway: the calls by the host that has made them, and the called service.
     pub(super) origins: HashMap<(IpAddr, ServiceName), Requests>,
@@ -53,7 +53,7 @@ impl Target {
             return None;
         }
 
-        let is_by_name = names::chosen(cluster) == Chosen::ByName;
+        let is_by_name = names::routed_by(cluster) == RoutedBy::Name;
         let subject = Subject::new(&latest.present()?.view, None).by_rule(is_by_name);
         Some(Target {
             subject,
@@ -84,7 +84,7 @@ impl Target {
         Some((subject, counts_successes))
     }
 
-    fn subject(&self, called: Called) -> Subject {
+    fn subject(&self, called: TargetGroup) -> Subject {
         Subject {
             called,
             ..self.subject.clone()
@@ -145,7 +145,7 @@ impl Report {
 
     /// Adds calls that no instance accepted. Calls by rule or by name count for the group that
     /// they named. Calls by weight count without a group, and as unreachable for their cluster.
-    pub(super) fn add_refused(&mut self, target: &Target, requests: u64) {
+    pub(super) fn add_dropped(&mut self, target: &Target, requests: u64) {
         let mut subject = target.subject(None);
         if subject.is_by_name {
             subject.called.clone_from(&target.routed);
@@ -158,7 +158,7 @@ impl Report {
     pub(super) fn add_row(&mut self, target: &Target, method: &str, row: Row) {
         let subject = target.subject(Some(target.group.clone()));
         if subject.is_by_name || row.status != Status::NO_INSTANCE {
-            let Reported { load, table, .. } = self.loads.entry(subject).or_default();
+            let ReportedLoad { load, table, .. } = self.loads.entry(subject).or_default();
             if row.set.is_some() {
                 load.sticky_requests = load.sticky_requests.saturating_add(row.sums.requests);
             }
@@ -168,7 +168,7 @@ impl Report {
 
     /// Adds samples, except after a fallback: Envoy has then taken the response for one of the
     /// wrong release.
-    pub(super) fn add_samples(&mut self, target: &Target, sampled: Sampled, responses: u64) {
+    pub(super) fn add_samples(&mut self, target: &Target, sampled: SampleKey, responses: u64) {
         if target.routed.as_ref() == Some(&target.group) {
             let subject = target.subject(Some(target.group.clone()));
             self.loads

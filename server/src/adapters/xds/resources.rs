@@ -51,7 +51,7 @@ impl Resource {
     }
 }
 
-fn same_stream() -> ConfigSource {
+fn ads_config_source() -> ConfigSource {
     ConfigSource {
         resource_api_version: ApiVersion::V3.into(),
         config_source_specifier: Some(ConfigSourceSpecifier::Ads(Nothing {})),

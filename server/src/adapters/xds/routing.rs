@@ -9,7 +9,7 @@ use trimtab_registry::route::{Route, WHOLE};
 use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
-use super::names::{self, Chosen, Transport};
+use super::names::{self, RoutedBy, Transport};
 use crate::callers::views::fallback::Coverage;
 
 /// Clusters and their weights, sorted by name. The weights are above 0 and their sum is a `u32`,
@@ -72,18 +72,18 @@ impl Routing {
         details: Details,
     ) -> Routing {
         let route = view.effective_route();
-        let split = |groups: &[(&GroupName, u32)], chosen| {
+        let split = |groups: &[(&GroupName, u32)], routed_by| {
             let mut clusters = Vec::new();
             for &(group, weight) in groups {
                 for &(transport, share) in shares.get(group).into_iter().flatten() {
-                    let name = names::cluster(&view.service, group, transport, chosen);
+                    let name = names::cluster(&view.service, group, transport, routed_by);
                     clusters.push((name, u64::from(weight) * share));
                 }
             }
             fit(clusters)
         };
 
-        let by_name = |group: &GroupName| split(&[(group, 1)], Chosen::ByName);
+        let by_name = |group: &GroupName| split(&[(group, 1)], RoutedBy::Name);
 
         let rules = route
             .rules
@@ -92,7 +92,7 @@ impl Routing {
             .map(|rule| (rule.condition.clone(), by_name(&rule.group)));
         let buckets = bucket_ranges(route, coverage)
             .into_iter()
-            .map(|(range, group)| (range, split(&[(group, 1)], Chosen::ByWeight)));
+            .map(|(range, group)| (range, split(&[(group, 1)], RoutedBy::Weight)));
         let weights: Vec<_> = coverage
             .groups
             .iter()
@@ -105,7 +105,7 @@ impl Routing {
             shares
                 .keys()
                 .copied()
-                .filter_map(|group| Some((view.service.of_group(group)?, by_name(group))))
+                .filter_map(|group| Some((view.service.for_group(group)?, by_name(group))))
                 .collect()
         } else {
             Vec::new()
@@ -114,7 +114,7 @@ impl Routing {
         let routing = Routing {
             rules: rules.collect(),
             buckets: buckets.collect(),
-            weights: split(&weights, Chosen::ByWeight),
+            weights: split(&weights, RoutedBy::Weight),
             group_names,
             announced: Split::new(),
             details,
@@ -126,7 +126,7 @@ impl Routing {
     fn with_clusters(mut self) -> Routing {
         let announced = self.announced.iter().map(|(name, _)| name);
         self.clusters = self
-            .clusters_with_requests()
+            .clusters_with_traffic()
             .chain(announced)
             .cloned()
             .collect();
@@ -135,7 +135,7 @@ impl Routing {
 
     /// The clusters that can get calls. The buckets are not read, because they have the same
     /// clusters as the weights.
-    fn clusters_with_requests(&self) -> impl Iterator<Item = &String> {
+    fn clusters_with_traffic(&self) -> impl Iterator<Item = &String> {
         self.rules
             .iter()
             .map(|(_, split)| split)
@@ -147,7 +147,7 @@ impl Routing {
 
     /// This routing, with the new clusters of `next` announced. `None` if `next` has none.
     pub(super) fn announcing(&self, next: &Routing) -> Option<Routing> {
-        let in_use: BTreeSet<&String> = self.clusters_with_requests().collect();
+        let in_use: BTreeSet<&String> = self.clusters_with_traffic().collect();
         let announced: Split = next
             .clusters
             .iter()
@@ -174,7 +174,7 @@ impl Routing {
     pub(super) fn restricted_to(&self, clusters: &BTreeSet<&String>) -> Option<Routing> {
         let weighted = clusters
             .iter()
-            .find(|name| names::chosen(name) == Chosen::ByWeight)?;
+            .find(|name| names::routed_by(name) == RoutedBy::Weight)?;
 
         let mut routing = Routing {
             buckets: Vec::new(),
@@ -258,9 +258,9 @@ fn divide<'a>(
     range: Range<u32>,
     groups: &[(&'a GroupName, u32)],
 ) -> Vec<(Range<u32>, &'a GroupName)> {
-    let whole: u64 = groups.iter().map(|(_, weight)| u64::from(*weight)).sum();
+    let total_weight: u64 = groups.iter().map(|(_, weight)| u64::from(*weight)).sum();
     let length = u64::from(range.end - range.start);
-    let boundary = |weight: u64| range.start + (length * weight / whole.max(1)) as u32;
+    let boundary = |weight: u64| range.start + (length * weight / total_weight.max(1)) as u32;
 
     let mut parts = Vec::new();
     let mut summed_weight = 0;
@@ -322,8 +322,8 @@ mod tests {
     fn group_that_takes_no_calls_moves_only_its_own_buckets() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
         assert!(buckets(&catalog).is_empty());
-        catalog.weigh(&[("v1", 8_000), ("v2", 2_000)]);
-        catalog.weigh(&[("v1", 6_000), ("v2", 2_000), ("v3", 2_000)]);
+        catalog.set_weights(&[("v1", 8_000), ("v2", 2_000)]);
+        catalog.set_weights(&[("v1", 6_000), ("v2", 2_000), ("v3", 2_000)]);
         let (v2, v1) = ("2000..4000 catalog/v2", "4000..10000 catalog/v1");
         assert_eq!(buckets(&catalog), ["0..2000 catalog/v3", v2, v1]);
         catalog.declare("v3-0", DeclaredStatus::Draining);

@@ -38,7 +38,7 @@ use super::request_stats::reader;
 use super::session::{Session, SharedState};
 use crate::adapters::xds::request_stats::config::{GATEWAY, PART_OF_HEADER};
 use crate::adapters::xds::snapshot_cache::SnapshotCache;
-use crate::api::Parts;
+use crate::api::Components;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::Callers;
 use crate::net::admission::limits::BACKLOG;
@@ -48,19 +48,19 @@ use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::raft::health::Health;
 use crate::raft::serving::Serving;
-use crate::tasks::joined;
+use crate::tasks::propagate_panic;
 
 /// How long the connections get to end when the port closes, before their server is aborted.
-const CLOSES_WITHIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between two attempts to bind the address.
-const BIND_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long the port stays closed. gRPC reconnects after about 1, 3, 5 and 9 s.
-const CLOSED_FOR: Duration = Duration::from_secs(10);
+const LEADERLESS_CLOSED_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long a replica without a leader serves before it closes the port again.
-const SERVED_FOR: Duration = Duration::from_secs(50);
+const LEADERLESS_OPEN_PERIOD: Duration = Duration::from_secs(50);
 
 /// A bound address that does not listen yet.
 #[derive(Debug)]
@@ -81,11 +81,11 @@ impl XdsServer {
         self.address
     }
 
-    pub(crate) async fn run(self, acceptor: Acceptor, parts: Parts) {
+    pub(crate) async fn run(self, acceptor: Acceptor, components: Components) {
         let address = self.address;
-        let stop = parts.cluster.stop.clone();
+        let stop = components.cluster.stop.clone();
         let mut bound = Some(self);
-        stop.run_until_cancelled(caught_up(&parts)).await;
+        stop.run_until_cancelled(caught_up(&components)).await;
 
         while !stop.is_cancelled() {
             let opened = match bound.take() {
@@ -95,97 +95,97 @@ impl XdsServer {
             match opened.and_then(|bound| bound.socket.listen(BACKLOG)) {
                 Ok(listener) => {
                     info!(%address, "xDS clients can connect");
-                    serve_while_open(listener, acceptor.clone(), &parts).await;
+                    serve_while_open(listener, acceptor.clone(), &components).await;
                 }
                 Err(error) => {
                     warn!(%address, %error, "cannot listen for xDS clients; trying again");
-                    sleep(BIND_AGAIN_AFTER).await;
+                    sleep(BIND_RETRY_DELAY).await;
                     continue;
                 }
             }
 
-            if parts.cluster.is_cut_off() && !stop.is_cancelled() {
-                info!(%address, "no leader: closed for {CLOSED_FOR:?}, so that xDS clients look for another replica");
-                let has_leader = parts
+            if components.cluster.is_isolated() && !stop.is_cancelled() {
+                info!(%address, "no leader: closed for {LEADERLESS_CLOSED_PERIOD:?}, so that xDS clients look for another replica");
+                let has_leader = components
                     .cluster
                     .raft
-                    .wait_for_health(|health| !health.is_cut_off());
-                stop.run_until_cancelled(timeout(CLOSED_FOR, has_leader))
+                    .wait_for_health(|health| !health.is_isolated());
+                stop.run_until_cancelled(timeout(LEADERLESS_CLOSED_PERIOD, has_leader))
                     .await;
             }
 
-            stop.run_until_cancelled(until_serving(&parts)).await;
+            stop.run_until_cancelled(until_serving(&components)).await;
         }
     }
 }
 
 /// Waits until this replica may serve views.
-async fn caught_up(parts: &Parts) {
-    if let Some(at) = parts.cluster.settles_at {
+async fn caught_up(components: &Components) {
+    if let Some(at) = components.cluster.settles_at {
         sleep_until(at).await;
     }
 
-    let mut status = parts.cluster.raft.status();
+    let mut status = components.cluster.raft.status();
     if status.wait_for(|status| status.caught_up).await.is_err() {
         // Raft has stopped, and the replica is stopping.
-        parts.cluster.stop.cancelled().await;
+        components.cluster.stop.cancelled().await;
     }
 }
 
 /// Waits until this replica can serve.
-async fn until_serving(parts: &Parts) {
+async fn until_serving(components: &Components) {
     let can_serve = |health: &Health| health.serving == Serving::Yes;
-    parts.cluster.raft.wait_for_health(can_serve).await;
+    components.cluster.raft.wait_for_health(can_serve).await;
 }
 
 /// Waits until this replica cannot serve.
-async fn until_not_serving(parts: &Parts) {
+async fn until_not_serving(components: &Components) {
     let cannot_serve = |health: &Health| health.serving != Serving::Yes;
-    parts.cluster.raft.wait_for_health(cannot_serve).await;
+    components.cluster.raft.wait_for_health(cannot_serve).await;
 }
 
 /// Waits until clients should connect to another replica: this one lost the leader, or has served
-/// for [`SERVED_FOR`] without one. Never returns for a single replica.
-async fn should_close(parts: &Parts) {
-    let handle = &parts.cluster.raft;
+/// for [`LEADERLESS_OPEN_PERIOD`] without one. Never returns for a single replica.
+async fn should_close(components: &Components) {
+    let handle = &components.cluster.raft;
     loop {
-        if parts.cluster.is_cut_off() {
-            let is_back = handle.wait_for_health(|health| !health.is_cut_off());
+        if components.cluster.is_isolated() {
+            let reconnected = handle.wait_for_health(|health| !health.is_isolated());
             // The result is not needed, because the check below shows whether a leader is back.
-            let _ = timeout(SERVED_FOR, is_back).await;
+            let _ = timeout(LEADERLESS_OPEN_PERIOD, reconnected).await;
         } else {
-            handle.wait_for_health(Health::is_cut_off).await;
+            handle.wait_for_health(Health::is_isolated).await;
         }
 
-        if parts.cluster.is_cut_off() && !parts.cluster.peers.ids().is_empty() {
+        if components.cluster.is_isolated() && !components.cluster.peers.ids().is_empty() {
             return;
         }
     }
 }
 
 /// Serves until the port should close.
-async fn serve_while_open(listener: TcpListener, acceptor: Acceptor, parts: &Parts) {
+async fn serve_while_open(listener: TcpListener, acceptor: Acceptor, components: &Components) {
     let closing = CancellationToken::new();
     let snapshots = Arc::new(SnapshotCache::default());
     let service = Service {
-        callers: Arc::clone(&parts.callers),
+        callers: Arc::clone(&components.callers),
         closing: closing.clone(),
         shared: SharedState {
-            started: parts.cluster.started,
-            new_until: parts.cluster.new_until,
-            views: Arc::clone(&parts.callers.views),
-            callers: Arc::clone(&parts.callers.connected),
-            reports: Arc::clone(&parts.callers.reports),
+            started: components.cluster.started,
+            warmup_until: components.cluster.warmup_until,
+            views: Arc::clone(&components.callers.views),
+            callers: Arc::clone(&components.callers.connected),
+            reports: Arc::clone(&components.callers.reports),
             snapshots: Arc::clone(&snapshots),
-            failing: parts.monitor.failing.subscribe(),
+            failing: components.monitor.failing.subscribe(),
         },
     };
 
-    let answer = service_fn(move |request: Request<axum::body::Body>| {
-        let response = service.answer(request.map(Body::new));
+    let handler = service_fn(move |request: Request<axum::body::Body>| {
+        let response = service.handle(request.map(Body::new));
         ready(Ok(response.unwrap_or_else(Status::into_http)))
     });
-    let routes = Routes::from(Router::new().fallback_service(answer));
+    let routes = Routes::from(Router::new().fallback_service(handler));
 
     let runtime = Handle::current();
     let server = acceptor.serve(listener, Port::Xds, routes, runtime, closing.clone());
@@ -193,20 +193,20 @@ async fn serve_while_open(listener: TcpListener, acceptor: Acceptor, parts: &Par
 
     tokio::select! {
         result = &mut server => {
-            joined(result);
+            propagate_panic(result);
             return;
         }
         () = snapshots.hosts.run() => {}
-        () = should_close(parts) => {}
-        () = until_not_serving(parts) => {}
-        () = parts.cluster.stop.cancelled() => {}
+        () = should_close(components) => {}
+        () = until_not_serving(components) => {}
+        () = components.cluster.stop.cancelled() => {}
     }
 
-    if !parts.cluster.stop.is_cancelled() {
-        parts.callers.poller.closing_xds_port();
+    if !components.cluster.stop.is_cancelled() {
+        components.callers.poller.on_xds_port_closing();
     }
     closing.cancel();
-    if timeout(CLOSES_WITHIN, &mut server).await.is_err() {
+    if timeout(SHUTDOWN_TIMEOUT, &mut server).await.is_err() {
         server.abort();
     }
 }
@@ -222,7 +222,7 @@ impl Service {
     /// Returns when a stream of this client must end.
     fn end_of_stream(&self, client: &ClientConnection) -> impl Future<Output = ()> + use<> {
         let closing = self.closing.clone();
-        let leaving = client.leaving.clone();
+        let leaving = client.shutdown.clone();
         async move {
             tokio::select! {
                 () = closing.cancelled() => {}
@@ -277,7 +277,7 @@ impl Service {
         self.shared.reports.add_dependencies(now, dependencies);
     }
 
-    fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+    fn handle(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let shared = self.shared.clone();
         let end = self.end_of_stream(&client);

@@ -114,7 +114,7 @@ impl ServiceState {
                 .is_some_and(|snapshot| snapshot.is_callable)
         };
         let must_apply_now = self.has_reused_address(snapshot.as_deref())
-            || self.forbids_a_group(snapshot.as_deref())
+            || self.forbids_usable_group(snapshot.as_deref())
             || self.changes_rules(snapshot.as_deref());
 
         // Only the loss of the last callable endpoint is delayed, because the registry may be wrong
@@ -143,7 +143,7 @@ impl ServiceState {
 
     /// Whether an operator has forbidden a group that the client may call now. The registry cannot
     /// be wrong about that.
-    fn forbids_a_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
+    fn forbids_usable_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let both = self.snapshot.as_deref().zip(snapshot);
         both.is_some_and(|(current, next)| {
             next.forbidden
@@ -318,12 +318,12 @@ impl ServiceState {
         routes: &TypeSubscription,
         endpoints: &TypeSubscription,
     ) -> Option<Route> {
-        let newest = self.snapshot.as_ref()?;
-        let service = &newest.service;
+        let latest = self.snapshot.as_ref()?;
+        let service = &latest.service;
 
         let (routing, revision) = match &self.last_sent {
             Some(sent) if routes.was_sent(service.as_str()) => {
-                (sent.routing.announcing(&newest.routing)?, sent.revision)
+                (sent.routing.announcing(&latest.routing)?, sent.revision)
             }
             // The client may have a route from another stream. That route is inferred from the
             // clusters that the client subscribes to. Its revision is unknown, and is given as 0.
@@ -331,8 +331,8 @@ impl ServiceState {
                 let prefix = format!("{service}/");
                 let names = endpoints.names.range::<String, _>(&prefix..);
                 let clusters = names.take_while(|name| name.starts_with(&prefix)).collect();
-                let assumed = newest.routing.restricted_to(&clusters)?;
-                (assumed.announcing(&newest.routing)?, 0)
+                let assumed = latest.routing.restricted_to(&clusters)?;
+                (assumed.announcing(&latest.routing)?, 0)
             }
         };
 
@@ -396,8 +396,8 @@ impl ServiceState {
         // The client is only as far as the oldest endpoints that it has of a cluster in its route.
         let mut revision = acked.revision;
         for name in acked.routing.clusters() {
-            if let Some(newest) = snapshot.clusters.get(name) {
-                endpoints.confirm(name, newest.resource.version, snapshot.revision);
+            if let Some(latest) = snapshot.clusters.get(name) {
+                endpoints.confirm(name, latest.resource.version, snapshot.revision);
             }
             if !clusters.has_accepted(name) {
                 return 0;
@@ -415,8 +415,8 @@ impl ServiceState {
             let is_drained = retained.is_some_and(|retained| retained.drains_until.is_none());
             clusters.names.contains(*name) && !acked.routes_to(name) && !is_drained
         });
-        for (name, newest) in unrouted {
-            endpoints.confirm(name, newest.resource.version, snapshot.revision);
+        for (name, latest) in unrouted {
+            endpoints.confirm(name, latest.resource.version, snapshot.revision);
             if let Some(sent) = endpoints.accepted.get(name) {
                 revision = revision.min(sent.revision);
             }

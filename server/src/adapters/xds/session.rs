@@ -19,7 +19,7 @@ use trimtab_registry::name::ServiceName;
 
 use super::stream::{Action, Stream};
 use crate::adapters::xds::error::XdsError;
-use crate::adapters::xds::snapshot_cache::{CacheLookup, FollowedService, SnapshotCache};
+use crate::adapters::xds::snapshot_cache::{CacheLookup, SnapshotCache, TrackedService};
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{ConnectedCallers, ConnectionId};
 use crate::callers::reports::totals::Reports;
@@ -43,7 +43,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct SharedState {
     pub(super) started: Instant,
     /// Until when the registry counts as new.
-    pub(super) new_until: Option<Instant>,
+    pub(super) warmup_until: Option<Instant>,
     pub(super) views: Arc<Views>,
     pub(super) callers: Arc<ConnectedCallers>,
     pub(super) reports: Arc<Reports>,
@@ -59,7 +59,7 @@ pub(super) struct Session {
     requests: Streaming<DiscoveryRequest>,
     stream: Stream,
     notifier: Arc<Notifier>,
-    services: HashMap<ServiceName, Watched>,
+    services: HashMap<ServiceName, WatchedService>,
     /// The quota for the services and resources of the stream.
     permit: Permit,
     /// Services with host names, to be updated after each round of lookups.
@@ -82,11 +82,11 @@ pub(super) struct Session {
 }
 
 /// A service of a stream.
-struct Watched {
+struct WatchedService {
     subscription: Subscription,
-    followed: Arc<Mutex<FollowedService>>,
+    tracked: Arc<Mutex<TrackedService>>,
     /// When the snapshot of the service must be built again, even without a new view.
-    expires: Option<Duration>,
+    expires_at: Option<Duration>,
 }
 
 /// Why [`Session::handle_requests`] has stopped reading.
@@ -108,7 +108,7 @@ impl Drop for Session {
             let now = self.shared.started.elapsed();
             self.shared
                 .callers
-                .broke(now, connection, self.client.identity());
+                .mark_broken(now, connection, self.client.identity());
         }
         self.release();
     }
@@ -121,14 +121,14 @@ impl Session {
         permit: Permit,
         requests: Streaming<DiscoveryRequest>,
     ) -> Session {
-        let new_until = shared.new_until.unwrap_or(shared.started);
+        let warmup_until = shared.warmup_until.unwrap_or(shared.started);
         Session {
             with_host_names: BTreeSet::new(),
             failing: Arc::default(),
             failing_changes: WatchStream::new(shared.failing.clone()),
             lookups: WatchStream::from_changes(shared.snapshots.hosts.rounds()),
             timer: Box::pin(sleep_until(shared.started)),
-            stream: Stream::new(new_until.saturating_duration_since(shared.started)),
+            stream: Stream::new(warmup_until.saturating_duration_since(shared.started)),
             notifier: Arc::new(Notifier::new(client.address)),
             shared,
             client,
@@ -229,7 +229,7 @@ impl Session {
 
             self.client
                 .add_use(|| format!("xDS client {} ({})", client.name, client.kind));
-            let name = self.client.own_id(&client.name);
+            let name = self.client.qualified_id(&client.name);
             let host = self.client.address.ip().to_canonical();
             let callers = &self.shared.callers;
             let kind = client.caller_kind(&name, host);
@@ -257,16 +257,16 @@ impl Session {
         for action in self.stream.actions() {
             match action {
                 Action::Watch(service) => {
-                    let watched = Watched {
+                    let watched = WatchedService {
                         subscription: self.shared.views.subscribe(&service, &self.notifier),
-                        followed: self.shared.snapshots.follow(&service),
-                        expires: None,
+                        tracked: self.shared.snapshots.track(&service),
+                        expires_at: None,
                     };
                     self.services.insert(service, watched);
                 }
                 Action::Unwatch(service) => {
                     self.services.remove(&service);
-                    self.shared.snapshots.unfollow(&service);
+                    self.shared.snapshots.untrack(&service);
                     sparse_map::shrink(&mut self.services);
                     self.with_host_names.remove(&service);
                     self.notifier.forget(&service);
@@ -281,7 +281,7 @@ impl Session {
                     // This is logged at debug level, because clients could otherwise fill the log.
                     // `trimtab status` shows the rejection.
                     debug!(%service, client, reason, "an xDS client rejected a response");
-                    callers.refuse(connection, &service, reason);
+                    callers.record_nack(connection, &service, reason);
                 }
             }
         }
@@ -373,15 +373,15 @@ impl Session {
         let lookup =
             self.shared
                 .snapshots
-                .look_up(now, &latest, &watched.followed, client, has_alarm);
+                .look_up(now, &latest, &watched.tracked, client, has_alarm);
 
         let has_names = match lookup {
             CacheLookup::Ready {
                 snapshot,
                 has_names,
-                expires,
+                expires_at,
             } => {
-                watched.expires = expires;
+                watched.expires_at = expires_at;
                 self.stream.update_service(now, &service, snapshot);
                 has_names
             }
@@ -399,14 +399,14 @@ impl Session {
     /// the time of the next expiry.
     fn expire_snapshots(&mut self, now: Duration) -> Option<Duration> {
         for watched in self.services.values_mut() {
-            if watched.expires.take_if(|at| *at <= now).is_some() {
+            if watched.expires_at.take_if(|at| *at <= now).is_some() {
                 watched.subscription.notify();
             }
         }
 
         self.services
             .values()
-            .filter_map(|watched| watched.expires)
+            .filter_map(|watched| watched.expires_at)
             .min()
     }
 
@@ -468,7 +468,7 @@ impl Session {
                 let status = match &error {
                     XdsError::Request(code, message) => Status::new(*code, message),
                     XdsError::Metadata(..) => Status::invalid_argument(error.to_string()),
-                    XdsError::Refused(refusal) => Status::from(*refusal),
+                    XdsError::Rejected(rejection) => Status::from(*rejection),
                     XdsError::TooMany { .. } => Status::resource_exhausted(error.to_string()),
                 };
                 Poll::Ready(Some(Err(status)))

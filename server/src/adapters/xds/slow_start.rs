@@ -33,7 +33,7 @@ struct Schedule(u64);
 
 impl SlowStart {
     /// Notes the instances that are new in a view. Ignores a view that is not newer.
-    pub(super) fn follow(&mut self, next: &ServiceView, now: Duration) {
+    pub(super) fn track(&mut self, next: &ServiceView, now: Duration) {
         if self
             .view
             .as_ref()
@@ -42,7 +42,7 @@ impl SlowStart {
             return;
         }
         if let Some(current) = self.view.replace(next.clone()) {
-            self.follow_instances(&current, next, now);
+            self.track_instances(&current, next, now);
         }
     }
 
@@ -62,7 +62,7 @@ impl SlowStart {
         Schedule::from_view(view).next(self.last_ready?, now)
     }
 
-    fn follow_instances(&mut self, current: &ServiceView, next: &ServiceView, now: Duration) {
+    fn track_instances(&mut self, current: &ServiceView, next: &ServiceView, now: Duration) {
         let schedule = Schedule::from_view(current);
         self.ready_since.retain(|id, since| {
             schedule.step(*since, now) < STEPS && next.instances.get(id).is_some()
@@ -82,9 +82,9 @@ impl SlowStart {
 
 /// Whether the instance could get calls in this view. A SUSPECT one that returns is not new.
 fn has_served(view: &ServiceView, instance: &Instance) -> bool {
-    view.instances.get(instance.id()).is_some_and(|earlier| {
-        matches!(earlier.status(), Status::Ready | Status::Suspect)
-            && earlier.address() == instance.address()
+    view.instances.get(instance.id()).is_some_and(|previous| {
+        matches!(previous.status(), Status::Ready | Status::Suspect)
+            && previous.address() == instance.address()
     })
 }
 
@@ -97,17 +97,17 @@ impl Schedule {
 
     /// The step of a share that rises `since` then. The first step lasts one to two lengths.
     fn step(self, since: Duration, now: Duration) -> u32 {
-        let Some(passed) = now.as_millis().checked_div(self.0.into()) else {
+        let Some(elapsed_steps) = now.as_millis().checked_div(self.0.into()) else {
             return STEPS;
         };
-        let passed = passed.saturating_sub(since.as_millis().div_ceil(self.0.into()));
-        u32::try_from(passed + 1).map_or(STEPS, |step| step.min(STEPS))
+        let elapsed_steps = elapsed_steps.saturating_sub(since.as_millis().div_ceil(self.0.into()));
+        u32::try_from(elapsed_steps + 1).map_or(STEPS, |step| step.min(STEPS))
     }
 
     /// The next time at which shares change, unless this one is full.
     fn next(self, since: Duration, now: Duration) -> Option<Duration> {
-        let passed = u64::try_from(now.as_millis()).ok()?.checked_div(self.0)?;
-        (self.step(since, now) < STEPS).then(|| Duration::from_millis((passed + 1) * self.0))
+        let elapsed_steps = u64::try_from(now.as_millis()).ok()?.checked_div(self.0)?;
+        (self.step(since, now) < STEPS).then(|| Duration::from_millis((elapsed_steps + 1) * self.0))
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
             ..RoutePolicy::default()
         });
         let mut slow_start = SlowStart::default();
-        slow_start.follow(&catalog.view(), at(0));
+        slow_start.track(&catalog.view(), at(0));
         (catalog, slow_start)
     }
 
@@ -140,7 +140,7 @@ mod tests {
         let (mut catalog, mut slow_start) = service();
         catalog.register("v1", "new", "127.0.0.1:5000", "z1", 100);
         let view = catalog.view();
-        slow_start.follow(&view, at(13));
+        slow_start.track(&view, at(13));
         let steps = |seconds| Vec::from_iter(slow_start.steps_at(&view, at(seconds)).into_values());
         assert_eq!([13, 29, 30, 109].map(steps), [[1], [1], [2], [9]]);
         assert!(steps(110).is_empty());

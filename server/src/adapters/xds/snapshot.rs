@@ -12,7 +12,7 @@ use trimtab_registry::policy::Balancing;
 use trimtab_registry::rule::Rules;
 use trimtab_registry::view::ServiceView;
 
-use super::names::{self, Chosen, Transport};
+use super::names::{self, RoutedBy, Transport};
 use super::resources::{self, ClusterPolicy, Member, Resource, Weighting};
 use super::routing::{Details, Routing, Shares};
 use super::slow_start::STEPS;
@@ -157,8 +157,9 @@ impl ServiceSnapshot {
         for (transport, parts) in by_transport {
             let fallbacks = fallbacks(&parts, coverage.trusts_suspect);
             for part in parts {
-                let name =
-                    |chosen| names::cluster(&view.service, part.group.name, transport, chosen);
+                let name = |routed_by| {
+                    names::cluster(&view.service, part.group.name, transport, routed_by)
+                };
                 let instances = part.members.len();
                 let policy = ClusterPolicy::new(&route.policy, instances);
                 let mut add_cluster = |name: String, tiers: &[Vec<Member<'_>>]| {
@@ -177,7 +178,7 @@ impl ServiceSnapshot {
 
                 // The cluster for calls that name the group has no fallbacks. An Envoy gets it even
                 // if the current route does not use it, because an earlier route may still do so.
-                let by_name = name(Chosen::ByName);
+                let by_name = name(RoutedBy::Name);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
                     add_cluster(by_name, &tiers);
                 }
@@ -185,9 +186,9 @@ impl ServiceSnapshot {
                 // The cluster for calls by weight has instances of other groups as its last tiers.
                 if part.is_weighted {
                     let count = policy.fallbacks_max(instances);
-                    tiers.extend(first_of_others(&fallbacks, part.group.name, count));
+                    tiers.extend(take_from_other_groups(&fallbacks, part.group.name, count));
                 }
-                add_cluster(name(Chosen::ByWeight), &tiers);
+                add_cluster(name(RoutedBy::Weight), &tiers);
             }
         }
 
@@ -236,7 +237,7 @@ fn split_by_transport<'a>(
 
     // The weight of a cluster is the weight of its group times its share. If no group is split,
     // each share is 1, so that the clusters have exactly the weights of their groups.
-    let whole_share = if groups.values().any(|transports| transports.len() > 1) {
+    let full_share = if groups.values().any(|transports| transports.len() > 1) {
         SHARE_PRECISION
     } else {
         1
@@ -254,7 +255,7 @@ fn split_by_transport<'a>(
 
         // A group that the route uses needs a cluster, even if it has no instances.
         let mut parts = groups.remove(group.name).unwrap_or_default();
-        if parts.is_empty() && (weight > 0 || route.rules.names(group.name)) {
+        if parts.is_empty() && (weight > 0 || route.rules.targets(group.name)) {
             parts.insert(Transport::default(), Vec::new());
         }
 
@@ -271,8 +272,8 @@ fn split_by_transport<'a>(
         let group_capacity: u64 = parts.values().map(|members| capacity(members)).sum();
         for (transport, members) in parts {
             let share = match group_capacity {
-                0 => whole_share,
-                _ => (whole_share * capacity(&members)).div_ceil(group_capacity),
+                0 => full_share,
+                _ => (full_share * capacity(&members)).div_ceil(group_capacity),
             };
             shares
                 .entry(group.name)
@@ -357,7 +358,7 @@ fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Membe
 }
 
 /// The first `count` members of `tiers` that do not belong to `group`, in the same tiers.
-fn first_of_others<'a>(
+fn take_from_other_groups<'a>(
     tiers: &[Vec<Member<'a>>],
     group: &GroupName,
     mut count: usize,
@@ -404,7 +405,7 @@ mod tests {
     #[test]
     fn groups_without_weight_have_clusters_but_no_route() {
         let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1), ("v3", 1)]);
-        catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
+        catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
         let snapshot = numeric(&catalog.view());
         assert_eq!(
             weights(&snapshot),
@@ -422,7 +423,7 @@ mod tests {
     #[test]
     fn share_of_unavailable_group_goes_to_the_others() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
-        catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
+        catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
         catalog.declare("v2-0", DeclaredStatus::Draining);
         let snapshot = numeric(&catalog.view());
         assert_eq!(weights(&snapshot), [("catalog/v1", 9_000)]);
@@ -432,9 +433,10 @@ mod tests {
     /// The ports of a cluster's endpoints by priority.
     fn ports(snapshot: &ServiceSnapshot, cluster: &str) -> Vec<Vec<u32>> {
         let resource = &snapshot.clusters[cluster].resource;
-        let told = ClusterLoadAssignment::decode(resource.body.value.clone()).expect("endpoints");
+        let assignment =
+            ClusterLoadAssignment::decode(resource.body.value.clone()).expect("endpoints");
         let mut ports = Vec::new();
-        for locality in told.endpoints {
+        for locality in assignment.endpoints {
             ports.resize(locality.priority as usize + 1, Vec::new());
             let endpoints = locality.lb_endpoints.into_iter();
             let addresses =
@@ -448,7 +450,7 @@ mod tests {
     fn cluster_with_weight_falls_back_to_weighted_groups_then_to_standby() {
         let mut catalog =
             Catalog::with(&[("old", 1), ("v1", 1), ("v2", 1), ("v3", 1), ("dark", 1)]);
-        catalog.weigh(&[("v1", 2_000), ("v2", 500), ("v3", 7_500)]);
+        catalog.set_weights(&[("v1", 2_000), ("v2", 500), ("v3", 7_500)]);
         let snapshot = numeric(&catalog.view());
         let [old, v1, v2, v3] = [4_000, 4_001, 4_002, 4_003].map(|port| vec![port]);
         let all = [v2, v3, v1, old.clone()];
@@ -462,8 +464,8 @@ mod tests {
         catalog.suspect(&["v1-0", "v1-1", "v1-2"]);
         let snapshot = numeric(&catalog.view());
         assert_eq!(weights(&snapshot), [("catalog/v1", 10_000)]);
-        let told = ports(&snapshot, "catalog/v1");
-        assert_eq!(told, [vec![4_000, 4_001, 4_002], vec![4_003]]);
+        let assignment = ports(&snapshot, "catalog/v1");
+        assert_eq!(assignment, [vec![4_000, 4_001, 4_002], vec![4_003]]);
     }
 
     #[test]
@@ -493,14 +495,14 @@ mod tests {
         let named = ["instance-v1-0", "instance-v1-1"];
         assert_eq!(sub_zones(&catalog, true), named);
         assert_eq!(sub_zones(&catalog, false), ["capacity-100"]);
-        catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
+        catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
         assert_eq!(sub_zones(&catalog, false), named);
     }
 
     #[test]
     fn small_group_falls_back_to_few_instances_so_that_ejection_cannot_empty_it() {
         let mut catalog = Catalog::with(&[("v1", 30), ("v2", 2), ("v3", 1)]);
-        catalog.weigh(&[("v1", 8_000), ("v2", 1_000), ("v3", 1_000)]);
+        catalog.set_weights(&[("v1", 8_000), ("v2", 1_000), ("v3", 1_000)]);
         let snapshot = numeric(&catalog.view());
         let sizes = |cluster| Vec::from_iter(ports(&snapshot, cluster).iter().map(Vec::len));
         assert_eq!(sizes("catalog/v1"), [30, 2, 1]);
@@ -516,7 +518,7 @@ mod tests {
             Vec::from_iter(clusters.values().map(|cluster| cluster.policy))
         };
         let before = policies(&catalog);
-        catalog.weigh(&[("v2", 10_000)]);
+        catalog.set_weights(&[("v2", 10_000)]);
         assert_eq!(policies(&catalog), before);
     }
 
@@ -533,7 +535,7 @@ mod tests {
     fn group_with_unresolved_hosts_gets_no_calls() {
         let mut catalog = Catalog::with(&[("v1", 1)]);
         catalog.register("v2", "v2-0", "web.example:80", "z1", 100);
-        catalog.weigh(&[("v1", 5_000), ("v2", 5_000)]);
+        catalog.set_weights(&[("v1", 5_000), ("v2", 5_000)]);
         let snapshot = numeric(&catalog.view());
         assert_eq!(weights(&snapshot), [("catalog/v1", 5_000)]);
     }
@@ -541,7 +543,7 @@ mod tests {
     #[test]
     fn group_that_moves_to_tls_has_two_clusters_with_shares_by_capacity() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
-        catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
+        catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
         catalog.register_with_tls("v1", "v1-tls", "127.0.0.1:5000", 200);
         catalog.register_with_tls("v2", "v2-tls", "127.0.0.1:5001", 100);
         let audience = Audience {
@@ -554,8 +556,8 @@ mod tests {
             &Preferences::default(),
             Address::numeric,
         );
-        let of_v1 = "catalog/v1/spiffe:%2F%2Ftrimtab/service/catalog";
-        let of_v2 = "catalog/v2/spiffe:%2F%2Ftrimtab/service/catalog";
+        let v1_tls = "catalog/v1/spiffe:%2F%2Ftrimtab/service/catalog";
+        let v2_tls = "catalog/v2/spiffe:%2F%2Ftrimtab/service/catalog";
         let weights = weights(&snapshot);
         let sum: u32 = weights.iter().map(|(_, weight)| weight).sum();
         let percent = |weight: u32| (f64::from(weight) / f64::from(sum) * 100.0).round() as u32;
@@ -564,14 +566,14 @@ mod tests {
             .map(|(name, weight)| (*name, percent(*weight)));
         let expected = [
             ("catalog/v1", 30),
-            (of_v1, 60),
+            (v1_tls, 60),
             ("catalog/v2", 5),
-            (of_v2, 5),
+            (v2_tls, 5),
         ];
         assert_eq!(shares.collect::<Vec<_>>(), expected);
         // Fallbacks have the TLS identity of the cluster.
         assert_eq!(ports(&snapshot, "catalog/v2"), [[4_001], [4_000]]);
-        assert_eq!(ports(&snapshot, of_v2), [[5_001], [5_000]]);
+        assert_eq!(ports(&snapshot, v2_tls), [[5_001], [5_000]]);
 
         let without_certificate = numeric(&catalog.view());
         assert_eq!(without_certificate.clusters.len(), 2);

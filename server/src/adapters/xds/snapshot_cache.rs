@@ -12,27 +12,27 @@ use trimtab_registry::view::ServiceView;
 
 use crate::adapters::xds::host_resolver::{HostResolver, Resolution};
 use crate::adapters::xds::node_info::ClientInfo;
-use crate::adapters::xds::program::Feature;
 use crate::adapters::xds::slow_start::SlowStart;
 use crate::adapters::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
+use crate::adapters::xds::user_agent::Feature;
 use crate::callers::views::encoded_view::Published;
 
 /// Stands for all zones in which a service has no instance. It is not a valid zone.
-const ELSEWHERE: &str = "*";
+const OTHER_ZONE: &str = "*";
 
 /// Snapshots that are used by a stream.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotCache {
     /// By service, audience and preferred zone.
-    known: DashMap<(ServiceName, Audience, Option<String>), CachedSnapshot>,
-    services: DashMap<ServiceName, Weak<Mutex<FollowedService>>>,
+    cache: DashMap<(ServiceName, Audience, Option<String>), CachedSnapshot>,
+    services: DashMap<ServiceName, Weak<Mutex<TrackedService>>>,
     /// Resolves host names of instances.
     pub(super) hosts: HostResolver,
 }
 
 /// What all snapshots of a service share. It lives while a stream follows the service.
 #[derive(Debug, Default)]
-pub(super) struct FollowedService {
+pub(super) struct TrackedService {
     slow_start: SlowStart,
     /// The zones of the instances.
     zones: BTreeSet<String>,
@@ -47,7 +47,7 @@ struct CachedSnapshot {
     /// The round of lookups for the service. `None` without host names.
     round: Option<u64>,
     /// When the next step of a slow start replaces the snapshot.
-    expires: Option<Duration>,
+    expires_at: Option<Duration>,
     has_alarm: bool,
 }
 
@@ -59,7 +59,7 @@ pub(super) enum CacheLookup {
         /// Whether the snapshot has host names, whose addresses may change.
         has_names: bool,
         /// When to look the snapshot up again, even without a new view.
-        expires: Option<Duration>,
+        expires_at: Option<Duration>,
     },
     /// Host names are being resolved.
     Pending,
@@ -67,17 +67,17 @@ pub(super) enum CacheLookup {
 
 impl SnapshotCache {
     /// The shared state of a service. A stream keeps it while it follows the service.
-    pub(super) fn follow(&self, service: &ServiceName) -> Arc<Mutex<FollowedService>> {
-        let mut known = self.services.entry(service.clone()).or_default();
-        let followed = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&followed);
-        followed
+    pub(super) fn track(&self, service: &ServiceName) -> Arc<Mutex<TrackedService>> {
+        let mut cache = self.services.entry(service.clone()).or_default();
+        let tracked = cache.upgrade().unwrap_or_default();
+        *cache = Arc::downgrade(&tracked);
+        tracked
     }
 
     /// Forgets a service that no stream follows any more.
-    pub(super) fn unfollow(&self, service: &ServiceName) {
+    pub(super) fn untrack(&self, service: &ServiceName) {
         self.services
-            .remove_if(service, |_, followed| followed.strong_count() == 0);
+            .remove_if(service, |_, tracked| tracked.strong_count() == 0);
     }
 
     /// Returns the snapshot of a view for a client. Clients of one kind and zone share it.
@@ -86,16 +86,16 @@ impl SnapshotCache {
         &self,
         now: Duration,
         published: &Published,
-        followed: &Mutex<FollowedService>,
+        tracked: &Mutex<TrackedService>,
         client: &ClientInfo,
         has_alarm: bool,
     ) -> CacheLookup {
         let Some(view) = published.present().map(|present| &present.view) else {
-            *followed.lock() = FollowedService::default();
+            *tracked.lock() = TrackedService::default();
             return CacheLookup::Ready {
                 snapshot: None,
                 has_names: false,
-                expires: None,
+                expires_at: None,
             };
         };
 
@@ -103,37 +103,37 @@ impl SnapshotCache {
             has_certificate: client.certificates.is_some(),
             is_envoy: client.is_envoy(),
             has_group_names: client.edge.has_group_names,
-            has_ring_hash: client.program.has(Feature::RingHash),
+            has_ring_hash: client.user_agent.supports(Feature::RingHash),
         };
 
-        let (zone, expires) = {
-            let mut followed = followed.lock();
-            followed.slow_start.follow(view, now);
-            let zone = followed.preferred_zone(view, &client.zone);
-            (zone, followed.slow_start.next_step(view, now))
+        let (zone, expires_at) = {
+            let mut tracked = tracked.lock();
+            tracked.slow_start.track(view, now);
+            let zone = tracked.preferred_zone(view, &client.zone);
+            (zone, tracked.slow_start.next_step(view, now))
         };
 
         // The entry stays locked until the function returns, so other streams wait instead of
         // building the same snapshot.
         let key = (view.service.clone(), audience, zone.map(str::to_owned));
-        let mut known = self.known.entry(key).or_default();
+        let mut cache = self.cache.entry(key).or_default();
         let round = self.hosts.round(&view.service);
-        let is_old = known.round.is_some_and(|made_in| made_in != round)
-            || known.expires != expires
-            || known.has_alarm != has_alarm;
+        let is_stale = cache.round.is_some_and(|built_in| built_in != round)
+            || cache.expires_at != expires_at
+            || cache.has_alarm != has_alarm;
         let is_same =
-            |snapshot: &Arc<ServiceSnapshot>| snapshot.revision == view.revision.0 && !is_old;
-        if let Some(snapshot) = known.snapshot.upgrade().filter(is_same) {
+            |snapshot: &Arc<ServiceSnapshot>| snapshot.revision == view.revision.0 && !is_stale;
+        if let Some(snapshot) = cache.snapshot.upgrade().filter(is_same) {
             return CacheLookup::Ready {
                 snapshot: Some(snapshot),
-                has_names: known.round.is_some(),
-                expires,
+                has_names: cache.round.is_some(),
+                expires_at,
             };
         }
 
         let has_names = Cell::new(false);
         let is_complete = Cell::new(true);
-        let steps = followed.lock().slow_start.steps_at(view, now);
+        let steps = tracked.lock().slow_start.steps_at(view, now);
         let preferences = Preferences {
             zone,
             steps,
@@ -160,29 +160,29 @@ impl SnapshotCache {
         }
 
         let snapshot = Arc::new(snapshot);
-        *known = CachedSnapshot {
+        *cache = CachedSnapshot {
             snapshot: Arc::downgrade(&snapshot),
             round: has_names.get().then_some(round),
-            expires,
+            expires_at,
             has_alarm,
         };
         CacheLookup::Ready {
             snapshot: Some(snapshot),
             has_names: has_names.get(),
-            expires,
+            expires_at,
         }
     }
 
     /// Drops snapshots that no stream uses.
     pub(super) fn evict_unused(&self) {
-        self.known
+        self.cache
             .retain(|_, cached| cached.snapshot.strong_count() > 0);
         self.services
-            .retain(|_, followed| followed.strong_count() > 0);
+            .retain(|_, tracked| tracked.strong_count() > 0);
     }
 }
 
-impl FollowedService {
+impl TrackedService {
     /// The zone that a client prefers. All zones without instances count as one. Otherwise clients
     /// could have any number of snapshots built, because each client names its own zone.
     fn preferred_zone<'a>(&mut self, view: &ServiceView, client_zone: &'a str) -> Option<&'a str> {
@@ -203,7 +203,7 @@ impl FollowedService {
         if self.zones.contains(client_zone) {
             Some(client_zone)
         } else {
-            Some(ELSEWHERE)
+            Some(OTHER_ZONE)
         }
     }
 }

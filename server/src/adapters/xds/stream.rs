@@ -36,10 +36,10 @@ use crate::net::admission::limits::SUBSCRIPTION_BYTES;
 mod pending_resources;
 
 /// How long to wait for the endpoint subscriptions of a client that comes from another stream.
-const NAMES_WITHIN: Duration = Duration::from_secs(1);
+const RESOURCE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the first route of an edge waits for the clusters of all services.
-const CLUSTERS_WITHIN: Duration = Duration::from_secs(5);
+const CLUSTER_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Action {
@@ -67,15 +67,15 @@ pub struct Stream {
     /// services, so it is put off and runs once for many updates.
     has_updates: bool,
     /// Until when the registry counts as new. A client that has a view gets no responses before.
-    new_until: Duration,
+    warmup_until: Duration,
 }
 
 impl Stream {
-    /// Creates a stream. Until `new_until` the registry counts as new and instances may still
+    /// Creates a stream. Until `warmup_until` the registry counts as new and instances may still
     /// register. A client with a view of the previous registry keeps it until then.
-    pub fn new(new_until: Duration) -> Stream {
+    pub fn new(warmup_until: Duration) -> Stream {
         Stream {
-            new_until,
+            warmup_until,
             ..Stream::default()
         }
     }
@@ -147,9 +147,9 @@ impl Stream {
 
         // Services above the limit are left out. Otherwise one more service would end the stream,
         // and the client would keep its last routes for ever.
-        let room = SERVICES_MAX.saturating_sub(self.registered.len());
+        let remaining = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
-        if new.len() > room && self.wants_edge() && !self.has_warned_of_limit {
+        if new.len() > remaining && self.wants_edge() && !self.has_warned_of_limit {
             self.has_warned_of_limit = true;
 
             let services = services.len();
@@ -161,7 +161,7 @@ impl Stream {
             );
         }
 
-        self.registered.extend(new.into_iter().take(room));
+        self.registered.extend(new.into_iter().take(remaining));
         self.update_services()?;
         self.advance();
         Ok(())
@@ -204,7 +204,7 @@ impl Stream {
     /// When to call [`Stream::next`] without an event.
     pub fn due(&self, now: Duration) -> Option<Duration> {
         if self.keeps_previous_view(now) {
-            return Some(self.new_until);
+            return Some(self.warmup_until);
         }
         let expiries = self.services.values().filter_map(ServiceState::next_expiry);
         let ack_deadlines = self
@@ -250,7 +250,7 @@ impl Stream {
 
     /// Whether the client keeps its previous view because the registry is too new.
     fn keeps_previous_view(&self, now: Duration) -> bool {
-        now < self.new_until
+        now < self.warmup_until
             && self
                 .subscriptions
                 .iter()
@@ -263,7 +263,7 @@ impl Stream {
 
     fn needs_announcement(&self) -> bool {
         let client = self.client.as_ref();
-        client.is_some_and(|client| client.program.needs_announcement())
+        client.is_some_and(|client| client.user_agent.needs_announcement())
     }
 
     fn wants_edge(&self) -> bool {
@@ -283,11 +283,11 @@ impl Stream {
     /// The services that the client needs, each with whether the client calls it. A client calls a
     /// service if it subscribes to a listener or route that leads there. Clusters and endpoints
     /// alone cause no calls.
-    fn wanted_services(&self) -> BTreeMap<ServiceName, bool> {
-        let mut wanted: BTreeMap<ServiceName, bool> = BTreeMap::new();
+    fn requested_services(&self) -> BTreeMap<ServiceName, bool> {
+        let mut requested: BTreeMap<ServiceName, bool> = BTreeMap::new();
         for kind in [Type::Cluster, Type::Endpoints] {
             let services = self.subscription(kind).services.iter();
-            wanted.extend(services.map(|service| (service.clone(), false)));
+            requested.extend(services.map(|service| (service.clone(), false)));
         }
 
         if self.wants_edge() {
@@ -295,7 +295,7 @@ impl Stream {
             let listens = self.subscription(Type::Listener).is_wildcard
                 && edge.is_some_and(|edge| edge.listen.is_some());
             let is_called = listens || self.subscription(Type::Route).names.contains(EDGE_ROUTE);
-            wanted.extend(
+            requested.extend(
                 self.edge()
                     .iter()
                     .map(|service| (service.clone(), is_called)),
@@ -304,16 +304,16 @@ impl Stream {
 
         for kind in [Type::Listener, Type::Route] {
             let services = self.subscription(kind).services.iter();
-            wanted.extend(services.map(|service| (service.clone(), true)));
+            requested.extend(services.map(|service| (service.clone(), true)));
         }
 
-        wanted
+        requested
     }
 
     /// Watches the services that the client needs, and stops watching others.
     fn update_services(&mut self) -> Result<(), XdsError> {
-        let wanted = self.wanted_services();
-        if wanted.len() > SERVICES_MAX {
+        let requested = self.requested_services();
+        if requested.len() > SERVICES_MAX {
             return Err(XdsError::TooMany {
                 what: "services",
                 max: SERVICES_MAX,
@@ -323,14 +323,14 @@ impl Stream {
 
         let actions = &mut self.actions;
         self.services.retain(|service, _| {
-            let stays = wanted.contains_key(service);
-            if !stays {
+            let is_retained = requested.contains_key(service);
+            if !is_retained {
                 actions.push(Action::Unwatch(service.clone()));
             }
-            stays
+            is_retained
         });
 
-        for (service, is_called) in wanted {
+        for (service, is_called) in requested {
             let state = self.services.entry(service.clone()).or_insert_with(|| {
                 actions.push(Action::Watch(service.clone()));
                 ServiceState::default()
@@ -363,7 +363,7 @@ impl Stream {
     fn handle_ack(&mut self, kind: Type, ack: AckResult) {
         if kind == Type::Route {
             for name in &ack.accepted {
-                for service in self.routed_by(name) {
+                for service in self.services_for_route(name) {
                     if let Some(state) = self.services.get_mut(&service) {
                         state.acked = state.last_sent.clone();
                         state.has_route = true;
@@ -372,17 +372,19 @@ impl Stream {
             }
         }
 
-        let mut refused_services = BTreeSet::new();
-        for name in &ack.refused {
+        let mut rejected_services = BTreeSet::new();
+        for name in &ack.rejected {
             match kind {
                 Type::Cluster | Type::Endpoints => {
-                    refused_services.extend(names::named_by(kind, name))
+                    rejected_services.extend(names::resource_service(kind, name))
                 }
-                Type::Listener | Type::Route => refused_services.extend(self.routed_by(name)),
+                Type::Listener | Type::Route => {
+                    rejected_services.extend(self.services_for_route(name))
+                }
             }
         }
 
-        for service in refused_services {
+        for service in rejected_services {
             if kind == Type::Route
                 && let Some(state) = self.services.get_mut(&service)
             {
@@ -395,7 +397,7 @@ impl Stream {
     }
 
     /// The services that use a route or listener.
-    fn routed_by(&self, name: &str) -> Vec<ServiceName> {
+    fn services_for_route(&self, name: &str) -> Vec<ServiceName> {
         match names::service(name) {
             Some(service) if self.services.contains_key(&service) => vec![service],
             _ => self.edge().iter().cloned().collect(),
@@ -424,9 +426,9 @@ impl Stream {
             } else {
                 None
             };
-            let newest = state.snapshot.as_deref();
+            let latest = state.snapshot.as_deref();
             let has_clusters =
-                || newest.is_none_or(|newest| has_accepted_clusters(newest, clusters, endpoints));
+                || latest.is_none_or(|latest| has_accepted_clusters(latest, clusters, endpoints));
             let route = match announcement {
                 // The announcement stays until the client uses it and has the new clusters.
                 Some(announcement) if !state.uses(&announcement) || !has_clusters() => {
@@ -434,7 +436,7 @@ impl Stream {
                 }
                 // A client that gets all clusters keeps its route until it has the new clusters.
                 None if clusters.is_wildcard && !has_clusters() => state.sendable.clone(),
-                _ => newest.map(Route::from_snapshot),
+                _ => latest.map(Route::from_snapshot),
             };
             routes.is_due |= state.release_route(route);
 
@@ -468,7 +470,7 @@ impl Stream {
         };
         if needs_names && subscription.is_resumed {
             let has_names = self.subscription(Type::Endpoints).requested_at.is_some();
-            return (!has_names).then(|| requested_at + NAMES_WITHIN);
+            return (!has_names).then(|| requested_at + RESOURCE_NAMES_TIMEOUT);
         }
 
         // The first route of an edge waits until the route of each service may be sent. Otherwise
@@ -485,7 +487,7 @@ impl Stream {
             .iter()
             .filter_map(|service| self.services.get(service))
             .any(|state| state.snapshot.is_some() && state.sendable.is_none());
-        is_waiting.then(|| requested_at + CLUSTERS_WITHIN)
+        is_waiting.then(|| requested_at + CLUSTER_ACK_TIMEOUT)
     }
 
     fn respond(&mut self, kind: Type, now: Duration) -> Option<DiscoveryResponse> {
@@ -525,7 +527,7 @@ impl Stream {
             // A route that equals the newest one is recorded with the newest revision, so that its
             // ack confirms that revision.
             state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {
-                Some(newest) if newest.routing == route.routing => Route::from_snapshot(newest),
+                Some(latest) if latest.routing == route.routing => Route::from_snapshot(latest),
                 _ => route,
             });
         }

@@ -63,7 +63,7 @@ pub(super) enum Content {
 pub(super) struct AckResult {
     pub(super) accepted: Vec<String>,
     /// Rejected resources, and the client's reason.
-    pub(super) refused: Vec<String>,
+    pub(super) rejected: Vec<String>,
     pub(super) reason: String,
 }
 
@@ -96,7 +96,7 @@ pub(super) struct TypeSubscription {
     last_sent: BTreeMap<String, Option<SentVersion>>,
     has_responded: bool,
     /// The first resource that had no room in the last response.
-    left_over: Option<String>,
+    remaining: Option<String>,
     pending: Option<Pending>,
     /// The number of responses so far, which is also the nonce of the last response.
     responses: u64,
@@ -120,14 +120,14 @@ impl TypeSubscription {
             self.is_resumed = !request.version_info.is_empty();
         }
 
-        let answered = self
+        let acked = self
             .pending
             .take_if(|pending| pending.nonce == request.response_nonce);
         // A request that neither changes the names nor answers a response causes no work.
-        self.is_due |= has_new_names || answered.is_some();
+        self.is_due |= has_new_names || acked.is_some();
 
         let rejection = request.error_detail.map(|detail| detail.message);
-        let ack = answered.map(|response| self.record_ack(kind, response, rejection));
+        let ack = acked.map(|response| self.record_ack(kind, response, rejection));
         Ok((has_new_names, ack))
     }
 
@@ -145,9 +145,9 @@ impl TypeSubscription {
         // empty list means that it unsubscribes from them.
         let is_first = self.requested_at.is_none();
         let never_named = is_first || self.is_wildcard;
-        let asks_for_all =
+        let requests_all =
             (names.is_empty() && never_named) || names.iter().any(|name| name == "*");
-        let is_wildcard = kind.is_full_state() && asks_for_all;
+        let is_wildcard = kind.is_full_state() && requests_all;
 
         let names = names.into_iter().filter(|name| name != "*").collect();
         if !is_first && is_wildcard == self.is_wildcard && names == self.names {
@@ -159,7 +159,7 @@ impl TypeSubscription {
         self.services = self
             .names
             .iter()
-            .filter_map(|name| names::named_by(kind, name))
+            .filter_map(|name| names::resource_service(kind, name))
             .collect();
         self.count = self
             .names
@@ -185,7 +185,7 @@ impl TypeSubscription {
     /// has rejected the response.
     fn record_ack(&mut self, kind: Type, response: Pending, reason: Option<String>) -> AckResult {
         let mut ack = AckResult::default();
-        let is_refused = reason.is_some();
+        let is_rejected = reason.is_some();
         ack.reason = reason.unwrap_or_default();
 
         // Clients accept the valid resources of a response and name the others in the reason. If
@@ -196,22 +196,22 @@ impl TypeSubscription {
                 .next()
                 .is_some_and(|word| reason_words.contains(word))
         };
-        let names_a_resource = response.versions.keys().any(is_named);
-        let (refused, accepted) = response
+        let mentions_resource = response.versions.keys().any(is_named);
+        let (rejected, accepted) = response
             .versions
             .into_iter()
             .partition::<BTreeMap<_, _>, _>(|(name, _)| {
-                is_refused && (!names_a_resource || is_named(name))
+                is_rejected && (!mentions_resource || is_named(name))
             });
-        ack.refused = refused.into_keys().collect();
+        ack.rejected = rejected.into_keys().collect();
         ack.reason = shortened(&ack.reason, REASON_BYTES_MAX);
 
         // A response of such a type replaces all resources, so the client drops those that it
         // omits. Of a rejected resource, the client keeps the earlier version.
         if kind.is_full_state() {
-            let refused = &ack.refused;
+            let rejected = &ack.rejected;
             self.accepted
-                .retain(|name, _| accepted.contains_key(name) || refused.contains(name));
+                .retain(|name, _| accepted.contains_key(name) || rejected.contains(name));
         }
         for (name, sent) in accepted {
             ack.accepted.push(name.clone());
@@ -310,13 +310,13 @@ impl TypeSubscription {
         }
 
         // If a type is sent as a whole, each response has all its resources, changed or not.
-        let is_whole = kind.is_full_state();
+        let is_full_state = kind.is_full_state();
         let mut response = DiscoveryResponse {
             type_url: kind.url().to_owned(),
             ..DiscoveryResponse::default()
         };
         let mut versions = BTreeMap::new();
-        let mut last_sent = if is_whole {
+        let mut last_sent = if is_full_state {
             BTreeMap::new()
         } else {
             std::mem::take(&mut self.last_sent)
@@ -325,18 +325,18 @@ impl TypeSubscription {
 
         // The response starts where the last one ended. Otherwise a large service that changes all
         // the time would be sent again and again, and later ones never.
-        let left_over = match self.left_over.take() {
+        let remaining = match self.remaining.take() {
             Some(name) => contents.split_off(&name),
             None => BTreeMap::new(),
         };
-        for (name, content) in left_over.into_iter().chain(contents) {
+        for (name, content) in remaining.into_iter().chain(contents) {
             match content {
                 Content::Known(sent, resource) => {
                     let last = last_sent.get(&name).copied().flatten();
                     let is_new = last.is_none_or(|last| last.version != sent.version);
-                    if is_new && !is_whole && bytes >= RESPONSE_BYTES_MAX {
+                    if is_new && !is_full_state && bytes >= RESPONSE_BYTES_MAX {
                         self.is_due = true;
-                        self.left_over.get_or_insert(name);
+                        self.remaining.get_or_insert(name);
                         continue;
                     }
                     last_sent.insert(name.clone(), Some(sent));
@@ -346,7 +346,7 @@ impl TypeSubscription {
                         versions.insert(name, sent);
                     }
                 }
-                Content::Unknown if is_whole => {
+                Content::Unknown if is_full_state => {
                     response.resource_errors.push(unknown(&name));
                     last_sent.insert(name, None);
                 }
@@ -429,7 +429,7 @@ mod tests {
         };
         let kind = Type::Endpoints;
         let mut subscription = TypeSubscription::default();
-        let mut ask = |nonce: String| {
+        let mut send = |nonce: String| {
             let request = DiscoveryRequest {
                 resource_names: names().into(),
                 response_nonce: nonce,
@@ -443,16 +443,16 @@ mod tests {
             let response = subscription.respond(kind, Duration::ZERO, contents());
             (accepted, response.filter(|_| is_ready))
         };
-        let (_, first) = ask(String::new());
-        let (accepted, second) = ask(first.expect("an answer").nonce);
+        let (_, first) = send(String::new());
+        let (accepted, second) = send(first.expect("an answer").nonce);
         assert_eq!(accepted, names()[..2]);
-        let (accepted, third) = ask(second.expect("the rest").nonce);
+        let (accepted, third) = send(second.expect("the rest").nonce);
         assert_eq!(accepted, names()[2..]);
         assert_eq!(third, None);
     }
 
     /// The resources that a client refuses with this reason, out of `sent`.
-    fn refused(reason: &str, sent: impl Iterator<Item = String>) -> Vec<String> {
+    fn rejected(reason: &str, sent: impl Iterator<Item = String>) -> Vec<String> {
         let sent = sent.map(|name| {
             let version = SentVersion {
                 version: 1,
@@ -468,22 +468,22 @@ mod tests {
         };
         let reason = Some(reason.to_owned());
         let ack = TypeSubscription::default().record_ack(Type::Endpoints, response, reason);
-        ack.refused
+        ack.rejected
     }
 
     #[test]
     fn rejected_names_match_whole_words() {
-        let refused =
-            |reason, sent: &[&str]| refused(reason, sent.iter().map(|name| (*name).into()));
+        let rejected =
+            |reason, sent: &[&str]| rejected(reason, sent.iter().map(|name| (*name).into()));
         let reason = "resource index 0: catalog/v21: INVALID_ARGUMENT; catalog/v3.";
         let sent = ["catalog/v2", "catalog/v21", "catalog/v3", "v21"];
-        assert_eq!(refused(reason, &sent), ["catalog/v21", "catalog/v3"]);
-        assert_eq!(refused("no catalog/v1.2", &["catalog/v1", "x"]).len(), 2);
+        assert_eq!(rejected(reason, &sent), ["catalog/v21", "catalog/v3"]);
+        assert_eq!(rejected("no catalog/v1.2", &["catalog/v1", "x"]).len(), 2);
         let with_identity = ["cart/v1/spiffe://corp/cart", "catalog/v1"];
         let reason = "cart/v1/spiffe://corp/cart: no";
-        assert_eq!(refused(reason, &with_identity), with_identity[..1]);
+        assert_eq!(rejected(reason, &with_identity), with_identity[..1]);
         assert_eq!(
-            refused("catalog:1 invalid", &["cart:1", "catalog:1"]),
+            rejected("catalog:1 invalid", &["cart:1", "catalog:1"]),
             ["catalog:1"]
         );
     }
@@ -493,25 +493,25 @@ mod tests {
     fn long_reason_is_read_once_for_all_names() {
         let reason = format!("catalog:7 {}", "a".repeat(4_000_000));
         let sent = (0..16_000).map(|number| format!("s{number}"));
-        let refused = refused(&reason, sent.chain(["catalog:7".to_owned()]));
-        assert_eq!(refused, ["catalog:7"]);
+        let rejected = rejected(&reason, sent.chain(["catalog:7".to_owned()]));
+        assert_eq!(rejected, ["catalog:7"]);
     }
 
     #[test]
     fn request_without_news_has_no_effect() {
         let mut subscription = TypeSubscription::default();
-        let mut ask = |names: &[&str]| {
+        let mut send = |names: &[&str]| {
             let request = DiscoveryRequest {
                 resource_names: names.iter().map(|name| (*name).to_owned()).collect(),
                 ..DiscoveryRequest::default()
             };
-            let asked = subscription.handle_request(Type::Route, Duration::ZERO, request);
-            let (has_new_names, _) = asked.expect("few names");
+            let result = subscription.handle_request(Type::Route, Duration::ZERO, request);
+            let (has_new_names, _) = result.expect("few names");
             (has_new_names, std::mem::take(&mut subscription.is_due))
         };
-        assert_eq!(ask(&[]), (true, true));
-        assert_eq!(ask(&["cart", "catalog"]), (true, true));
-        assert_eq!(ask(&["catalog", "cart"]), (false, false));
-        assert_eq!(ask(&["catalog"]), (true, true));
+        assert_eq!(send(&[]), (true, true));
+        assert_eq!(send(&["cart", "catalog"]), (true, true));
+        assert_eq!(send(&["catalog", "cart"]), (false, false));
+        assert_eq!(send(&["catalog"]), (true, true));
     }
 }

@@ -134,11 +134,11 @@ mod tests {
             ("dns:cart.corp,b.corp", SanType::Dns, "cart.corp"),
         ] {
             let cluster = format!("cart/v1/{identity}");
-            let of = |source| tls(&cluster, Some(source)).expect("TLS");
-            let grpc = of(&CertificateSource::Provider).validation_context;
+            let context_for = |source| tls(&cluster, Some(source)).expect("TLS");
+            let grpc = context_for(&CertificateSource::Provider).validation_context;
             let names = grpc.expect("a context").match_subject_alt_names;
             assert_eq!(names[0].exact, name);
-            let envoy = of(&secrets).combined_validation_context;
+            let envoy = context_for(&secrets).combined_validation_context;
             let names = envoy.and_then(|combined| combined.default_validation_context);
             let name_matcher = &names.expect("a context").match_typed_subject_alt_names[0];
             assert_eq!(name_matcher.san_type(), san_type);

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     /// The share of each zone with calls, in percent. Each zone has one instance.
-    fn shares(own: &str, capacities: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
+    fn shares(client_zone: &str, capacities: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
         let members = capacities.iter().map(|&(zone, capacity)| Member {
             address: ([127, 0, 0, 1], 80).into(),
             has_host_name: false,
@@ -72,7 +72,7 @@ mod tests {
             weight: capacity * 10,
         });
         let zones = capacities.iter().map(|(zone, _)| *zone).collect();
-        let tiers = tiers(members.collect(), own, &zones);
+        let tiers = tiers(members.collect(), client_zone, &zones);
         assert_eq!(tiers[0].len() + tiers[1].len(), capacities.len());
         let sum: u32 = tiers[0].iter().map(|member| member.weight).sum();
         let share = |member: &Member<'static>| (member.zone, (member.weight * 100 + sum / 2) / sum);

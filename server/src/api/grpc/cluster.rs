@@ -12,7 +12,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::text::Identity;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::auth::client_connection::ClientConnection;
 use crate::cluster::members::{FORWARDED_FOR, Requester};
 use crate::cluster::save_snapshot::SnapshotStream;
@@ -20,12 +20,12 @@ use crate::errors::from_invalid;
 
 #[derive(Debug)]
 pub(crate) struct ClusterService {
-    parts: Parts,
+    components: Components,
 }
 
 impl ClusterService {
-    pub(crate) fn new(parts: Parts) -> ClusterService {
-        ClusterService { parts }
+    pub(crate) fn new(components: Components) -> ClusterService {
+        ClusterService { components }
     }
 }
 
@@ -35,21 +35,27 @@ impl Cluster for ClusterService {
         &self,
         _request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(self.parts.monitor.cluster_status().await))
+        Ok(Response::new(
+            self.components.monitor.cluster_status().await,
+        ))
     }
 
     async fn get_replica_id(
         &self,
         _request: Request<GetReplicaIdRequest>,
     ) -> Result<Response<GetReplicaIdResponse>, Status> {
-        Ok(Response::new(self.parts.monitor.get_replica_id()))
+        Ok(Response::new(self.components.monitor.get_replica_id()))
     }
 
     async fn list_clients(
         &self,
         request: Request<ListClientsRequest>,
     ) -> Result<Response<ListClientsResponse>, Status> {
-        let response = self.parts.monitor.list_clients(request.into_inner()).await;
+        let response = self
+            .components
+            .monitor
+            .list_clients(request.into_inner())
+            .await;
         Ok(Response::new(response))
     }
 
@@ -59,7 +65,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<AddReplicaResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .parts
+            .components
             .cluster
             .add_replica(client, request.into_inner())
             .await?;
@@ -72,7 +78,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<PromoteReplicaResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .parts
+            .components
             .cluster
             .promote_replica(client, request.into_inner())
             .await?;
@@ -85,7 +91,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<RemoveReplicaResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .parts
+            .components
             .cluster
             .remove_replica(client, request.into_inner())
             .await?;
@@ -98,7 +104,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<ReadmitReplicaResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .parts
+            .components
             .cluster
             .readmit_replica(client, request.into_inner());
         Ok(Response::new(response.await?))
@@ -110,7 +116,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
         let client = requester(&request)?;
         let response = self
-            .parts
+            .components
             .cluster
             .transfer_leadership(client, request.into_inner())
             .await?;
@@ -121,16 +127,19 @@ impl Cluster for ClusterService {
         &self,
         _request: Request<FinalizeUpgradeRequest>,
     ) -> Result<Response<FinalizeUpgradeResponse>, Status> {
-        Ok(Response::new(self.parts.cluster.finalize_upgrade().await?))
+        Ok(Response::new(
+            self.components.cluster.finalize_upgrade().await?,
+        ))
     }
 
     async fn revoke(
         &self,
         request: Request<RevokeRequest>,
     ) -> Result<Response<RevokeResponse>, Status> {
-        let client = ClientConnection::from_extensions(request.extensions())?.proven()?;
+        let client =
+            ClientConnection::from_extensions(request.extensions())?.authenticated_identity()?;
         let response = self
-            .parts
+            .components
             .operations
             .revoke(client, request.into_inner())
             .await?;
@@ -141,14 +150,16 @@ impl Cluster for ClusterService {
         &self,
         _request: Request<ListRevokedRequest>,
     ) -> Result<Response<ListRevokedResponse>, Status> {
-        Ok(Response::new(self.parts.operations.list_revoked().await?))
+        Ok(Response::new(
+            self.components.operations.list_revoked().await?,
+        ))
     }
 
     async fn test_webhook(
         &self,
         _request: Request<TestWebhookRequest>,
     ) -> Result<Response<TestWebhookResponse>, Status> {
-        Ok(Response::new(self.parts.monitor.test_webhook().await?))
+        Ok(Response::new(self.components.monitor.test_webhook().await?))
     }
 
     type SaveSnapshotStream = SnapshotStream;
@@ -158,7 +169,7 @@ impl Cluster for ClusterService {
         request: Request<SaveSnapshotRequest>,
     ) -> Result<Response<SnapshotStream>, Status> {
         let response = self
-            .parts
+            .components
             .cluster
             .save_snapshot(request.into_inner())
             .await?;
@@ -172,11 +183,11 @@ fn requester<T>(request: &Request<T>) -> Result<Requester, Status> {
     let forwarded_for = request.metadata().get_bin(FORWARDED_FOR);
     // Only another replica may name a client.
     let identity = match forwarded_for {
-        Some(named) if client.is_replica() => {
-            let named = named.to_bytes().unwrap_or_default();
-            Identity::parse(&String::from_utf8_lossy(&named)).map_err(from_invalid)?
+        Some(value) if client.is_replica() => {
+            let value = value.to_bytes().unwrap_or_default();
+            Identity::parse(&String::from_utf8_lossy(&value)).map_err(from_invalid)?
         }
-        _ => client.proven()?,
+        _ => client.authenticated_identity()?,
     };
     Ok(Requester {
         identity,

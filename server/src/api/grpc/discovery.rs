@@ -24,7 +24,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::instance::Status as InstanceStatus;
 use trimtab_registry::name::ServiceName;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::grpc::encoded_messages::{read_request, response, unary_response};
 use crate::api::grpc::watch_body::Session;
 use crate::auth::client_connection::ClientConnection;
@@ -46,26 +46,26 @@ const STALE_FIELD: [u8; 2] = [STALE_FIELD_NUMBER << 3, 1];
 
 #[derive(Clone, Debug)]
 pub struct DiscoveryService {
-    parts: Parts,
+    components: Components,
 }
 
 impl DiscoveryService {
-    pub(crate) fn new(parts: Parts) -> DiscoveryService {
-        DiscoveryService { parts }
+    pub(crate) fn new(components: Components) -> DiscoveryService {
+        DiscoveryService { components }
     }
 
     async fn resolve(self, body: Body) -> Result<Bytes, Status> {
         let request: ResolveRequest = read_request(body, READ_REQUEST_BYTES_MAX).await?;
         let service = ServiceName::parse_ignoring_case(&request.service).map_err(from_invalid)?;
-        self.parts.cluster.require_caught_up()?;
-        self.parts.cluster.require_settled()?;
+        self.components.cluster.require_caught_up()?;
+        self.components.cluster.require_settled()?;
 
         if request.linearizable {
-            self.parts.cluster.raft.read_barrier().await?;
+            self.components.cluster.raft.read_barrier().await?;
         }
 
-        let possibly_stale = self.parts.cluster.possibly_stale();
-        let first = self.parts.callers.views.latest(&service);
+        let possibly_stale = self.components.cluster.possibly_stale();
+        let first = self.components.callers.views.latest(&service);
         let is_known = request.known_revision == first.revision();
         let permit = match first.present() {
             Some(present) if !is_known => present.wait_for_lookups().await,
@@ -73,12 +73,12 @@ impl DiscoveryService {
         };
 
         // The view may have changed while the request waited for the permit, so it is read again.
-        let newest = permit
+        let latest = permit
             .is_some()
-            .then(|| self.parts.callers.views.latest(&service));
-        let published = newest.as_ref().unwrap_or(&first);
+            .then(|| self.components.callers.views.latest(&service));
+        let published = latest.as_ref().unwrap_or(&first);
         let Some(present) = published.present() else {
-            return Err(self.parts.cluster.unknown_service(&service));
+            return Err(self.components.cluster.unknown_service(&service));
         };
 
         let revision = published.revision();
@@ -104,35 +104,39 @@ impl DiscoveryService {
     async fn watch(self, extensions: Extensions, body: Body) -> Result<Response<Body>, Status> {
         let client = ClientConnection::from_extensions(&extensions)?;
         let permit = Permit::for_stream(&extensions, Resource::Subscriptions);
-        self.parts.cluster.require_caught_up()?;
-        self.parts.cluster.require_settled()?;
+        self.components.cluster.require_caught_up()?;
+        self.components.cluster.require_settled()?;
 
         let is_current = self.try_catch_up().await;
-        let session = Session::new(self.parts, client, body, permit, is_current);
+        let session = Session::new(self.components, client, body, permit, is_current);
         Ok(response(session))
     }
 
     /// Waits briefly until this replica has all confirmed changes. Returns whether it has them.
     async fn try_catch_up(&self) -> bool {
-        if self.parts.cluster.possibly_stale() {
+        if self.components.cluster.possibly_stale() {
             return false;
         }
 
-        let caught_up = timeout(CATCH_UP_TIMEOUT, self.parts.cluster.raft.read_barrier()).await;
+        let caught_up = timeout(
+            CATCH_UP_TIMEOUT,
+            self.components.cluster.raft.read_barrier(),
+        )
+        .await;
         matches!(caught_up, Ok(Ok(_)))
     }
 
     async fn list_services(self, body: Body) -> Result<Bytes, Status> {
         let request: ListServicesRequest = read_request(body, READ_REQUEST_BYTES_MAX).await?;
-        self.parts.cluster.require_caught_up()?;
+        self.components.cluster.require_caught_up()?;
 
         let limit = match request.limit {
             0 => SERVICES_PER_PAGE_MAX,
             limit => limit.min(SERVICES_PER_PAGE_MAX),
         } as usize;
 
-        let possibly_stale = self.parts.cluster.possibly_stale();
-        let page = self.parts.cluster.raft.read(move |registry| {
+        let possibly_stale = self.components.cluster.possibly_stale();
+        let page = self.components.cluster.raft.read(move |registry| {
             let mut rest = registry.services_after(&request.after);
             convert::frame(&ListServicesResponse {
                 services: rest.by_ref().take(limit).map(summary).collect(),
@@ -143,7 +147,7 @@ impl DiscoveryService {
         Ok(page.await?)
     }
 
-    async fn answer(self, request: Request<Body>) -> Response<Body> {
+    async fn handle(self, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let method = head.uri.path().rsplit('/').next();
         let result = match method {
@@ -179,8 +183,8 @@ impl Service<Request<Body>> for DiscoveryService {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let answer = self.clone().answer(request);
-        Box::pin(async move { Ok(answer.await) })
+        let future = self.clone().handle(request);
+        Box::pin(async move { Ok(future.await) })
     }
 }
 

@@ -79,9 +79,9 @@ where
 }
 
 /// The status of a call.
-pub(crate) fn trailers(ended: Result<(), Status>) -> HeaderMap {
+pub(crate) fn trailers(result: Result<(), Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
-    match ended {
+    match result {
         Ok(()) => {
             trailers.insert(Status::GRPC_STATUS, OK);
         }

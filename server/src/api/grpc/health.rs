@@ -13,7 +13,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::api::Parts;
+use crate::api::Components;
 
 /// Maximum size of a request, in bytes. `Watch` keeps its request until the stream ends.
 const REQUEST_BYTES_MAX: usize = 1 << 10;
@@ -25,7 +25,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum HealthService {
     /// The replica has not created or joined a cluster yet.
     Bootstrapping,
-    Member(Box<Parts>),
+    Member(Box<Components>),
 }
 
 impl HealthService {
@@ -36,20 +36,22 @@ impl HealthService {
     /// The result of the check with this name. The protocol calls the name a service.
     fn status(&self, check: &str) -> ServingStatus {
         let ready = match self {
-            Self::Member(parts) if parts.cluster.require_ready().is_ok() => Some(parts),
+            Self::Member(components) if components.cluster.require_ready().is_ok() => {
+                Some(components)
+            }
             Self::Member(_) | Self::Bootstrapping => None,
         };
 
-        let passes = match check {
+        let is_healthy = match check {
             "liveness" => match self {
-                Self::Member(parts) => parts.cluster.raft.health().borrow().is_live(),
+                Self::Member(components) => components.cluster.raft.health().borrow().is_live(),
                 Self::Bootstrapping => true,
             },
             "" | "readiness" => ready.is_some(),
-            "quorum" => ready.is_some_and(|parts| !parts.cluster.possibly_stale()),
+            "quorum" => ready.is_some_and(|components| !components.cluster.possibly_stale()),
             _ => return ServingStatus::ServiceUnknown,
         };
-        if passes {
+        if is_healthy {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -66,10 +68,10 @@ impl HealthService {
             }
             match self {
                 Self::Bootstrapping => sleep(WATCH_INTERVAL).await,
-                Self::Member(parts) if parts.cluster.stop.is_cancelled() => return None,
-                Self::Member(parts) => {
+                Self::Member(components) if components.cluster.stop.is_cancelled() => return None,
+                Self::Member(components) => {
                     let interval = sleep(WATCH_INTERVAL);
-                    parts.cluster.stop.run_until_cancelled(interval).await;
+                    components.cluster.stop.run_until_cancelled(interval).await;
                 }
             }
         }

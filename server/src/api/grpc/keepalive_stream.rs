@@ -12,7 +12,7 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::grpc::lease_cache::LeaseCache;
 use crate::api::grpc::revoked_updates::RevokedUpdates;
 use crate::auth::client_connection::ClientConnection;
@@ -26,24 +26,24 @@ use crate::raft::serving::Serving;
 const LEASES_PER_RENEWAL_MAX: usize = 10_000;
 
 /// Maximum number of waiting requests whose leases are renewed in one message to the leader.
-const REQUESTS_TOGETHER_MAX: usize = 1_024;
+const BATCH_REQUESTS_MAX: usize = 1_024;
 
 /// An open keepalive stream. When it is dropped because the connection broke, its leases are
 /// reported to the leader.
 pub(super) struct Session {
-    parts: Parts,
+    components: Components,
     client: Arc<ClientConnection>,
     /// The quota for the leases of the stream.
     permit: Permit,
     requests: Streaming<KeepaliveRequest>,
     /// Answers that wait to be sent, one for each request.
-    answers: VecDeque<Result<KeepaliveResponse, Status>>,
+    responses: VecDeque<Result<KeepaliveResponse, Status>>,
     id: StreamId,
     leases: LeaseCache,
     /// The number of `leases` that the leader has confirmed. They come first in `leases`.
     confirmed: usize,
     /// The leases whose notice to retire was sent already.
-    told_to_retire: HashSet<LeaseKey>,
+    sent_retirements: HashSet<LeaseKey>,
     notices: watch::Receiver<u64>,
     /// The route revision that was sent last, by service; 0 for none.
     sent_routes: BTreeMap<ServiceName, u64>,
@@ -56,23 +56,23 @@ pub(super) struct Session {
     has_new_drains: bool,
     revoked: RevokedUpdates,
     health: watch::Receiver<Health>,
-    ended: bool,
+    is_finished: bool,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
         self.client.set_served_certificate(None);
         let leases = self.leases.keys().cloned().collect();
-        let is_stopping = self.parts.cluster.stop.is_cancelled();
+        let is_stopping = self.components.cluster.stop.is_cancelled();
 
         // A broken stream counts only with a valid certificate. Otherwise the owner of an expired
         // one could make all instances of its service SUSPECT.
-        let is_broken = !self.ended && !is_stopping && !self.client.is_expired();
+        let is_broken = !self.is_finished && !is_stopping && !self.client.is_expired();
         // Only confirmed leases are reported. Otherwise a client could fill the queue to the leader
         // with invented ones.
         let broken = if is_broken { self.confirmed } else { 0 };
 
-        self.parts
+        self.components
             .instances
             .keepalives
             .close_stream(self.id, leases, broken);
@@ -81,48 +81,48 @@ impl Drop for Session {
 
 impl Session {
     pub(super) fn new(
-        parts: Parts,
+        components: Components,
         client: Arc<ClientConnection>,
         permit: Permit,
         requests: Streaming<KeepaliveRequest>,
     ) -> Session {
         Session {
-            id: parts.instances.keepalives.open_stream(),
-            notices: parts.instances.keepalives.notices(),
-            routes: parts.instances.keepalives.routes(),
+            id: components.instances.keepalives.open_stream(),
+            notices: components.instances.keepalives.notices(),
+            routes: components.instances.keepalives.routes(),
             sent_routes: BTreeMap::new(),
             has_new_routes: false,
             sent_drained: None,
             has_new_drains: true,
-            revoked: RevokedUpdates::new(&parts),
-            health: parts.cluster.raft.health(),
-            parts,
+            revoked: RevokedUpdates::new(&components),
+            health: components.cluster.raft.health(),
+            components,
             client,
             permit,
             requests,
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             leases: LeaseCache::default(),
             confirmed: 0,
-            told_to_retire: HashSet::new(),
-            ended: false,
+            sent_retirements: HashSet::new(),
+            is_finished: false,
         }
     }
 
     /// The next answer; `None` after the end of the stream.
     pub(super) async fn next(&mut self) -> Option<Result<KeepaliveResponse, Status>> {
-        let stop = self.parts.cluster.stop.clone();
-        let leaving = self.client.leaving.clone();
+        let stop = self.components.cluster.stop.clone();
+        let leaving = self.client.shutdown.clone();
         loop {
-            if let Some(answer) = self.answers.pop_front() {
-                self.ended = answer.is_err();
-                return Some(answer);
+            if let Some(response) = self.responses.pop_front() {
+                self.is_finished = response.is_err();
+                return Some(response);
             }
-            if self.ended {
+            if self.is_finished {
                 return None;
             }
 
             let has_leases = self.leases.len() > 0;
-            let must_leave = async {
+            let must_disconnect = async {
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = leaving.cancelled() => {}
@@ -132,29 +132,29 @@ impl Session {
                 }
             };
             tokio::select! {
-                () = must_leave => {
-                    self.ended = true;
+                () = must_disconnect => {
+                    self.is_finished = true;
                     // The last answer also has routes that changed just now.
                     self.has_new_routes = true;
                     return Some(Ok(KeepaliveResponse { going_away: true, ..self.notice() }));
                 }
                 request = self.requests.message() => {
                     let Ok(Some(request)) = request else { return None };
-                    let requests = self.batch_with_waiting(request);
+                    let requests = self.collect_batch(request);
                     self.renew(requests).await;
                 }
                 // Only streams with leases wait for notices. Otherwise a client could open
                 // thousands of empty streams, and each change would wake them all.
                 Ok(()) = self.notices.changed(), if has_leases => {
-                    if let Some(notice) = self.notice_about_leases() {
+                    if let Some(notice) = self.lease_notice() {
                         return Some(Ok(notice));
                     }
                 }
                 Ok(()) = self.routes.changed(), if has_leases => {
                     self.has_new_routes = true;
-                    let answer = self.notice();
-                    if !answer.routes.is_empty() {
-                        return Some(Ok(answer));
+                    let response = self.notice();
+                    if !response.routes.is_empty() {
+                        return Some(Ok(response));
                     }
                 }
             }
@@ -163,10 +163,10 @@ impl Session {
 
     /// A notice about leases that must retire, must be renewed now, or are drained. `None` if there
     /// is nothing new.
-    fn notice_about_leases(&mut self) -> Option<KeepaliveResponse> {
+    fn lease_notice(&mut self) -> Option<KeepaliveResponse> {
         let retire = self.newly_retiring();
         let reused = self
-            .parts
+            .components
             .instances
             .keepalives
             .with_reused_address(self.leases.keys());
@@ -188,10 +188,10 @@ impl Session {
     /// Returns `first` and the requests that have arrived after it, to renew all their leases
     /// together. A client may send one request for each of thousands of leases, and each message to
     /// the leader takes about 20 ms.
-    fn batch_with_waiting(&mut self, first: KeepaliveRequest) -> Vec<KeepaliveRequest> {
+    fn collect_batch(&mut self, first: KeepaliveRequest) -> Vec<KeepaliveRequest> {
         let mut leases = first.leases.len();
         let mut requests = vec![first];
-        while requests.len() < REQUESTS_TOGETHER_MAX
+        while requests.len() < BATCH_REQUESTS_MAX
             && leases < LEASES_PER_RENEWAL_MAX
             && let Some(Ok(Some(request))) = self.requests.message().now_or_never()
         {
@@ -207,8 +207,8 @@ impl Session {
         let count = requests.iter().map(|request| request.leases.len()).sum();
         // The quota is checked before the names of the leases are parsed, because parsing takes
         // milliseconds, which a client above its quota must not be able to cause.
-        if let Err(refusal) = self.permit.resize(self.leases.len().max(count)) {
-            return self.answers.push_back(Err(refusal.into()));
+        if let Err(error) = self.permit.resize(self.leases.len().max(count)) {
+            return self.responses.push_back(Err(error.into()));
         }
 
         let mut keys = Vec::new();
@@ -228,24 +228,24 @@ impl Session {
             let renewed = if keys.is_empty() {
                 Ok(Vec::new())
             } else {
-                self.parts
+                self.components
                     .instances
                     .keepalives
-                    .renew(&self.parts.cluster.raft, keys)
+                    .renew(&self.components.cluster.raft, keys)
                     .await
             };
             match renewed {
-                Ok(lost) => self.answer_all(requests, &lost),
+                Ok(lost) => self.respond_to_all(requests, &lost),
                 Err(error) => {
                     let status = Status::unavailable(error.to_string());
-                    return self.answers.push_back(Err(status));
+                    return self.responses.push_back(Err(status));
                 }
             }
         }
 
         match rejection {
             None => self.confirmed = self.leases.len(),
-            Some(status) => self.answers.push_back(Err(status)),
+            Some(status) => self.responses.push_back(Err(status)),
         }
     }
 
@@ -263,7 +263,7 @@ impl Session {
             )));
         }
 
-        let keepalives = &self.parts.instances.keepalives;
+        let keepalives = &self.components.instances.keepalives;
         let first_key = keys.len();
 
         // `moves` counts how often any lease has moved between streams. If it is the same as when
@@ -296,9 +296,11 @@ impl Session {
 
         // The certificate is listed under the first instance of the request. An end of 0 means that
         // no certificate is due for renewal.
-        let ends = request.served_certificate_expires_at;
+        let expires_at = request.served_certificate_expires_at;
         let served = match keys.get(first_key) {
-            Some(key) if ends != 0 => Some((format!("{}/{}", key.service, key.instance), ends)),
+            Some(key) if expires_at != 0 => {
+                Some((format!("{}/{}", key.service, key.instance), expires_at))
+            }
             _ => None,
         };
         self.client.set_served_certificate(served);
@@ -315,14 +317,14 @@ impl Session {
     }
 
     /// Adds the answers to `requests`, each with its lost leases.
-    fn answer_all(&mut self, requests: Vec<KeepaliveRequest>, lost: &[LeaseKey]) {
-        self.parts.instances.keepalives.forget(lost);
+    fn respond_to_all(&mut self, requests: Vec<KeepaliveRequest>, lost: &[LeaseKey]) {
+        self.components.instances.keepalives.forget(lost);
         for key in lost {
-            self.told_to_retire.remove(key);
+            self.sent_retirements.remove(key);
             self.leases.remove(key);
         }
         if !lost.is_empty() {
-            self.told_to_retire.shrink_to_fit();
+            self.sent_retirements.shrink_to_fit();
         }
 
         // This cannot fail, because the number of leases does not rise.
@@ -341,22 +343,22 @@ impl Session {
         for request in requests {
             let mut lost = request.leases;
             lost.retain(is_lost);
-            let answer = KeepaliveResponse {
+            let response = KeepaliveResponse {
                 lost,
                 retire: mem::take(&mut retire),
                 drained: self.new_drains(),
-                ..self.answer()
+                ..self.base_response()
             };
-            self.answers.push_back(Ok(answer));
+            self.responses.push_back(Ok(response));
         }
     }
 
     /// An answer with the id of the cluster and new routes.
-    fn answer(&mut self) -> KeepaliveResponse {
-        let tls = self.parts.net.tls.as_deref();
+    fn base_response(&mut self) -> KeepaliveResponse {
+        let tls = self.components.net.tls.as_deref();
         // A replica that has just started may lack the newest revocations, so it sends none until
         // it has caught up.
-        let is_caught_up = self.parts.cluster.raft.status().borrow().caught_up;
+        let is_caught_up = self.components.cluster.raft.status().borrow().caught_up;
         KeepaliveResponse {
             revoked: if is_caught_up {
                 self.revoked.next()
@@ -364,8 +366,8 @@ impl Session {
                 None
             },
             allow_plaintext: tls.is_some_and(|tls| tls.allow_plaintext),
-            cluster_id: self.parts.cluster.raft.cluster_id(),
-            restored_from: self.parts.cluster.restored_from(),
+            cluster_id: self.components.cluster.raft.cluster_id(),
+            restored_from: self.components.cluster.restored_from(),
             routes: self.new_routes(),
             ..KeepaliveResponse::default()
         }
@@ -375,7 +377,7 @@ impl Session {
     fn notice(&mut self) -> KeepaliveResponse {
         KeepaliveResponse {
             unsolicited: true,
-            ..self.answer()
+            ..self.base_response()
         }
     }
 
@@ -396,10 +398,10 @@ impl Session {
             self.sent_routes.retain(|service, _| held.contains(service));
         }
 
-        let cluster = self.parts.cluster.raft.cluster_id();
+        let cluster = self.components.cluster.raft.cluster_id();
         let mut routes = Vec::new();
         for (service, sent) in &mut self.sent_routes {
-            let latest = self.parts.callers.views.latest(service);
+            let latest = self.components.callers.views.latest(service);
             match latest.present().map(|published| &published.view) {
                 Some(view) if view.route_revision.0 != *sent => {
                     *sent = view.route_revision.0;
@@ -417,12 +419,16 @@ impl Session {
     fn new_drains(&mut self) -> Option<DrainedLeases> {
         // A replica that has just started may lack the newest drains, so it sends none until it has
         // caught up.
-        if !self.has_new_drains || !self.parts.cluster.raft.status().borrow().caught_up {
+        if !self.has_new_drains || !self.components.cluster.raft.status().borrow().caught_up {
             return None;
         }
 
         self.has_new_drains = false;
-        let drained = self.parts.instances.keepalives.drained(self.leases.keys());
+        let drained = self
+            .components
+            .instances
+            .keepalives
+            .drained(self.leases.keys());
         if self.sent_drained.as_ref() == Some(&drained) {
             return None;
         }
@@ -433,10 +439,14 @@ impl Session {
 
     /// Leases of instances that have to retire. Each is returned once.
     fn newly_retiring(&mut self) -> Vec<LeaseRef> {
-        let retiring = self.parts.instances.keepalives.retiring(self.leases.keys());
+        let retiring = self
+            .components
+            .instances
+            .keepalives
+            .retiring(self.leases.keys());
         retiring
             .into_iter()
-            .filter(|key| self.told_to_retire.insert(key.clone()))
+            .filter(|key| self.sent_retirements.insert(key.clone()))
             .map(|key| convert::lease_ref(&key))
             .collect()
     }

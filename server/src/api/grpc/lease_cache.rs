@@ -34,11 +34,14 @@ impl LeaseCache {
     }
 
     /// The lease with this name. It is added if it is new.
-    pub(super) fn key(&mut self, named: &LeaseRef) -> Result<(&LeaseKey, &mut HeldAsOf), Invalid> {
-        let index = if self.is_at(self.next, named) {
+    pub(super) fn key(
+        &mut self,
+        lease_ref: &LeaseRef,
+    ) -> Result<(&LeaseKey, &mut HeldAsOf), Invalid> {
+        let index = if self.is_at(self.next, lease_ref) {
             self.next
         } else {
-            self.find_or_enter(named)?
+            self.find_or_insert(lease_ref)?
         };
 
         self.next = if index + 1 < self.entries.len() {
@@ -66,8 +69,8 @@ impl LeaseCache {
         }
     }
 
-    fn find_or_enter(&mut self, named: &LeaseRef) -> Result<usize, Invalid> {
-        let key = convert::lease_key(named)?;
+    fn find_or_insert(&mut self, lease_ref: &LeaseRef) -> Result<usize, Invalid> {
+        let key = convert::lease_key(lease_ref)?;
         if let Some(index) = self.indexes.get(&key) {
             return Ok(*index);
         }
@@ -77,11 +80,11 @@ impl LeaseCache {
         Ok(index)
     }
 
-    fn is_at(&self, index: usize, named: &LeaseRef) -> bool {
+    fn is_at(&self, index: usize, lease_ref: &LeaseRef) -> bool {
         self.entries.get(index).is_some_and(|(key, _)| {
-            key.lease.0 == named.lease
-                && key.instance.as_str() == named.instance_id
-                && key.service.as_str() == named.service
+            key.lease.0 == lease_ref.lease
+                && key.instance.as_str() == lease_ref.instance_id
+                && key.service.as_str() == lease_ref.service
         })
     }
 }
@@ -90,7 +93,7 @@ impl LeaseCache {
 mod tests {
     use super::*;
 
-    fn named(instance: &str, lease: u64) -> LeaseRef {
+    fn lease_ref(instance: &str, lease: u64) -> LeaseRef {
         LeaseRef {
             service: "catalog".to_owned(),
             instance_id: instance.to_owned(),
@@ -98,54 +101,68 @@ mod tests {
         }
     }
 
-    fn ask(roll: &mut LeaseCache, named: &LeaseRef) {
-        let (key, _) = roll.key(named).expect("names");
-        assert_eq!(convert::lease_ref(key), *named);
+    fn assert_found(cache: &mut LeaseCache, lease_ref: &LeaseRef) {
+        let (key, _) = cache.key(lease_ref).expect("names");
+        assert_eq!(convert::lease_ref(key), *lease_ref);
     }
 
     #[test]
     fn cached_leases_are_found_in_any_order() {
-        let mut roll = LeaseCache::default();
+        let mut cache = LeaseCache::default();
         let leases: Vec<LeaseRef> = (1..=20)
-            .map(|number| named(&format!("i{number}"), number))
+            .map(|number| lease_ref(&format!("i{number}"), number))
             .collect();
         for _ in 0..3 {
-            leases.iter().for_each(|lease| ask(&mut roll, lease));
+            leases
+                .iter()
+                .for_each(|lease| assert_found(&mut cache, lease));
         }
-        leases.iter().rev().for_each(|lease| ask(&mut roll, lease));
-        assert_eq!(roll.len(), 20);
+        leases
+            .iter()
+            .rev()
+            .for_each(|lease| assert_found(&mut cache, lease));
+        assert_eq!(cache.len(), 20);
     }
 
     #[test]
     fn removed_lease_can_be_added_again() {
-        let mut roll = LeaseCache::default();
+        let mut cache = LeaseCache::default();
         let leases: Vec<LeaseRef> = (1..=5)
-            .map(|number| named(&format!("i{number}"), number))
+            .map(|number| lease_ref(&format!("i{number}"), number))
             .collect();
-        leases.iter().for_each(|lease| ask(&mut roll, lease));
+        leases
+            .iter()
+            .for_each(|lease| assert_found(&mut cache, lease));
         let key = convert::lease_key(&leases[1]).expect("names");
         for _ in 0..2 {
-            roll.remove(&key);
-            assert_eq!(roll.len(), 4);
+            cache.remove(&key);
+            assert_eq!(cache.len(), 4);
         }
-        leases.iter().for_each(|lease| ask(&mut roll, lease));
-        assert_eq!(roll.len(), 5);
+        leases
+            .iter()
+            .for_each(|lease| assert_found(&mut cache, lease));
+        assert_eq!(cache.len(), 5);
     }
 
     #[test]
     fn leases_of_one_registration_are_distinguished() {
-        let mut roll = LeaseCache::default();
+        let mut cache = LeaseCache::default();
         let leases: Vec<LeaseRef> = (1..=5)
-            .map(|number| named(&format!("i{number}"), 7))
+            .map(|number| lease_ref(&format!("i{number}"), 7))
             .collect();
-        leases.iter().for_each(|lease| ask(&mut roll, lease));
-        leases.iter().rev().for_each(|lease| ask(&mut roll, lease));
-        assert_eq!(roll.len(), 5);
+        leases
+            .iter()
+            .for_each(|lease| assert_found(&mut cache, lease));
+        leases
+            .iter()
+            .rev()
+            .for_each(|lease| assert_found(&mut cache, lease));
+        assert_eq!(cache.len(), 5);
         for lease in &leases {
             let key = convert::lease_key(lease).expect("names");
-            roll.remove(&key);
+            cache.remove(&key);
         }
-        assert_eq!(roll.len(), 0);
-        assert!(roll.key(&named("i 1", 7)).is_err());
+        assert_eq!(cache.len(), 0);
+        assert!(cache.key(&lease_ref("i 1", 7)).is_err());
     }
 }

@@ -21,24 +21,24 @@ use trimtab_registry::limits::ANALYZED_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::alarms::{other_replicas, replica};
 use crate::monitor::clients;
-use crate::monitor::cluster_status::own_status;
+use crate::monitor::cluster_status::local_status;
 use crate::monitor::rollouts;
 use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::error::DeliverError;
-use crate::raft::handle::sender::NamedSender;
+use crate::raft::handle::sender::VerifiedSender;
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::snapshot_receiver::SnapshotReceiver;
 use crate::raft::storage::records::Identity;
 
 #[derive(Debug)]
 pub struct PeerService {
-    parts: Parts,
+    components: Components,
     closing: CancellationToken,
     connection_limit: Arc<ConnectionLimit>,
 }
@@ -47,25 +47,25 @@ impl PeerService {
     /// Creates the service. `closing` is cancelled after the client services have ended, because a
     /// leadership transfer still needs this service.
     pub(crate) fn new(
-        parts: Parts,
+        components: Components,
         closing: CancellationToken,
         connection_limit: Arc<ConnectionLimit>,
     ) -> PeerService {
         PeerService {
-            parts,
+            components,
             closing,
             connection_limit,
         }
     }
 
-    async fn answer(&self, query: Query) -> Result<Answer, Status> {
-        let parts = &self.parts;
+    async fn handle_query(&self, query: Query) -> Result<Answer, Status> {
+        let components = &self.components;
         Ok(match query {
             Query::Acks(request) => Answer::Acks(self.acks(request).await?),
             Query::Load(request) => {
-                let now = parts.cluster.started.elapsed();
+                let now = components.cluster.started.elapsed();
                 let services = service_names(&request.services)?;
-                let reports = &parts.callers.reports;
+                let reports = &components.callers.reports;
                 let load = if request.all_dependencies {
                     reports.all_dependencies(now)
                 } else if request.all_groups {
@@ -77,47 +77,48 @@ impl PeerService {
             }
             Query::Alarms(request) => {
                 let services = service_names(&request.services)?;
-                Answer::Alarms(other_replicas::answer(
-                    &parts.monitor,
+                Answer::Alarms(other_replicas::local_alarms(
+                    &components.monitor,
                     &services,
                     request.with_certificates,
                 ))
             }
             Query::Checkpoints(request) => {
                 let ids = &request.ids[..request.ids.len().min(ANALYZED_ROLLOUTS_MAX)];
-                let checkpoints = rollouts::own_checkpoints(&parts.monitor, ids);
+                let checkpoints = rollouts::local_checkpoints(&components.monitor, ids);
                 Answer::Checkpoints(RolloutCheckpointsResponse { checkpoints })
             }
             Query::Status(_) => Answer::Status(ReplicaStatusResponse {
-                status: Some(own_status(&parts.monitor).await),
-                alarms: replica::local(&parts.monitor),
+                status: Some(local_status(&components.monitor).await),
+                alarms: replica::local(&components.monitor),
             }),
-            Query::Clients(request) => {
-                Answer::Clients(clients::list_local(&parts.monitor, request.plaintext_only))
-            }
+            Query::Clients(request) => Answer::Clients(clients::list_local(
+                &components.monitor,
+                request.plaintext_only,
+            )),
         })
     }
 
     async fn acks(&self, request: AcksRequest) -> Result<AcksResponse, Status> {
         let services = service_names(&request.services)?;
-        let collector = &self.parts.callers.ack_collector;
+        let collector = &self.components.callers.ack_collector;
         if !request.route_revisions.is_empty() {
-            return Ok(collector.own_counts(&services, &request.route_revisions));
+            return Ok(collector.local_counts(&services, &request.route_revisions));
         }
 
         collector.confirmed(&services, request.when_confirmed).await;
-        Ok(collector.own_acks(&services).await)
+        Ok(collector.local_acks(&services).await)
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
-        let expected = self.parts.cluster.raft.cluster_id();
+        let expected = self.components.cluster.raft.cluster_id();
         if found == expected {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
             "replica {} belongs to cluster {expected:016x}, the sender to {found:016x}; \
              check which addresses the replicas were started with",
-            self.parts.cluster.id
+            self.components.cluster.id
         )))
     }
 }
@@ -129,16 +130,16 @@ impl Peer for PeerService {
         request: Request<Streaming<RaftRequest>>,
     ) -> Result<Response<RaftResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
-        let handle = &self.parts.cluster.raft;
+        let handle = &self.components.cluster.raft;
         let mut host = Some(client.address.ip());
-        let mut named_sender = NamedSender::default();
+        let mut named_sender = VerifiedSender::default();
         let mut batches = request.into_inner();
 
         loop {
             let batch = tokio::select! {
                 () = self.closing.cancelled() => return Err(Status::unavailable("the replica is stopping")),
                 // The sender must leave this connection, and then opens another stream.
-                () = client.leaving.cancelled() => return Ok(Response::new(RaftResponse {})),
+                () = client.shutdown.cancelled() => return Ok(Response::new(RaftResponse {})),
                 batch = batches.message() => batch?,
             };
             let Some(batch) = batch else {
@@ -153,7 +154,7 @@ impl Peer for PeerService {
                     .await
                     .map_err(DeliverError::from)?;
             } else if let Some(member) = OtherMember::from_request(&batch) {
-                self.parts.cluster.other_clusters.member_sent(member);
+                self.components.cluster.other_clusters.record_member(member);
             }
 
             handle.step(batch)?;
@@ -169,8 +170,8 @@ impl Peer for PeerService {
         request: Request<Streaming<InstallSnapshotRequest>>,
     ) -> Result<Response<InstallSnapshotResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
-        let mut parts = request.into_inner();
-        let head = match parts.message().await?.and_then(|first| first.part) {
+        let mut messages = request.into_inner();
+        let head = match messages.message().await?.and_then(|first| first.part) {
             Some(Part::Head(head)) => head,
             _ => {
                 return Err(Status::invalid_argument(
@@ -179,19 +180,19 @@ impl Peer for PeerService {
             }
         };
 
-        let handle = &self.parts.cluster.raft;
+        let handle = &self.components.cluster.raft;
         let from_disk = head.from_disk;
-        let addressee = Identity {
+        let recipient = Identity {
             replica_id: head.to_replica,
             cluster_id: head.cluster_id,
             disk_id: head.to_disk,
         };
         handle
-            .check_receiver(addressee)
+            .check_receiver(recipient)
             .map_err(DeliverError::from)?;
 
-        let mut receiver = SnapshotReceiver::begin(head)?;
-        while let Some(next) = parts.message().await? {
+        let mut receiver = SnapshotReceiver::new(head)?;
+        while let Some(next) = messages.message().await? {
             match next.part {
                 Some(Part::Chunk(chunk)) => receiver.push(&chunk)?,
                 _ => return Err(Status::invalid_argument("a snapshot has one head")),
@@ -201,7 +202,7 @@ impl Peer for PeerService {
         let message = receiver.finish()?;
         client.require_replica(message.from)?;
         let sender = (message.from, from_disk);
-        let mut named_sender = NamedSender::default();
+        let mut named_sender = VerifiedSender::default();
         handle
             .check_sender(sender, &mut named_sender)
             .await
@@ -223,13 +224,13 @@ impl Peer for PeerService {
         let renewed = lease_keys(&request.renewed)?;
         let broken = lease_keys(&request.broken)?;
 
-        let lessor = &self.parts.instances.lessor;
+        let lessor = &self.components.instances.lessor;
         let via = request.from_replica;
-        let handle = &self.parts.cluster.raft;
+        let handle = &self.components.cluster.raft;
         let Some(lost) = lessor.renew(handle, via, &renewed).await else {
             return Err(Status::unavailable(format!(
                 "replica {} is not the leader, or cannot confirm it",
-                self.parts.cluster.id
+                self.components.cluster.id
             )));
         };
 
@@ -245,23 +246,23 @@ impl Peer for PeerService {
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let mut request = request.into_inner();
-        let parts = &self.parts;
+        let components = &self.components;
         client.require_replica(request.from_replica)?;
         self.check_cluster(request.cluster_id)?;
 
         if let Some(failure) = request.failure.take() {
-            parts
+            components
                 .cluster
                 .peers
                 .record_failure(request.from_replica, failure);
         }
 
         Ok(Response::new(HeartbeatResponse {
-            is_stopping: parts.cluster.stop.is_cancelled(),
-            leader_if_current: parts.cluster.raft.leader_if_current(),
+            is_stopping: components.cluster.stop.is_cancelled(),
+            leader_if_current: components.cluster.raft.leader_if_current(),
             cluster_version: SUPPORTED,
-            outcome_hashes: parts.cluster.raft.registry().outcome_hashes().into(),
-            ..parts.callers.poller.answer(&request)
+            outcome_hashes: components.cluster.raft.registry().outcome_hashes().into(),
+            ..components.callers.poller.handle_heartbeat(&request)
         }))
     }
 
@@ -272,7 +273,9 @@ impl Peer for PeerService {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
         let unknown = || Status::unimplemented("this release does not know the query");
-        let answer = self.answer(request.query.ok_or_else(unknown)?).await?;
+        let answer = self
+            .handle_query(request.query.ok_or_else(unknown)?)
+            .await?;
         Ok(Response::new(QueryResponse {
             answer: Some(answer),
         }))
@@ -283,11 +286,11 @@ impl Peer for PeerService {
         request: Request<IdentifyRequest>,
     ) -> Result<Response<IdentifyResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
-        let asker = request.into_inner();
-        client.require_replica(asker.replica_id)?;
+        let requester = request.into_inner();
+        client.require_replica(requester.replica_id)?;
 
-        let handle = &self.parts.cluster.raft;
-        let local = self.parts.cluster.peers.local();
+        let handle = &self.components.cluster.raft;
+        let local = self.components.cluster.peers.local();
         let (members, applied_index) = {
             let status = handle.status();
             let status = status.borrow();
@@ -298,7 +301,7 @@ impl Peer for PeerService {
         let address = membership
             .get(local.id)
             .map(|member| member.address.clone());
-        let asking_member = membership.get(asker.replica_id);
+        let requesting_member = membership.get(requester.replica_id);
         let voters = members.roles.voters.iter().filter_map(|id| {
             let address = membership.get(*id)?.address.clone();
             let replica_id = *id;
@@ -313,9 +316,9 @@ impl Peer for PeerService {
             disk_id: local.contact.disk_id,
             address: address.unwrap_or_else(|| local.contact.address.clone()),
             cluster_id: local.cluster_id,
-            founders: Vec::new(),
-            known_disk: asking_member.map_or(0, |member| member.disk_id),
-            removed: membership.was_removed(asker.disk_id),
+            initial_members: Vec::new(),
+            known_disk: requesting_member.map_or(0, |member| member.disk_id),
+            removed: membership.was_removed(requester.disk_id),
             voters: voters.collect(),
             applied_index,
             cluster_version: SUPPORTED,

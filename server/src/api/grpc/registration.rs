@@ -18,12 +18,12 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::grpc::keepalive_stream::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::errors::from_invalid;
-use crate::instances::writer::{Grant, RegistersAgain};
+use crate::instances::writer::{Grant, Reregistration};
 use crate::net::admission::quota::{Permit, Resource};
 use crate::raft::request::COMMANDS_MAX;
 use crate::wall_clock;
@@ -33,17 +33,17 @@ const RENEWALS_PER_TTL: u32 = 3;
 
 #[derive(Debug)]
 pub struct RegistrationService {
-    parts: Parts,
+    components: Components,
 }
 
 impl RegistrationService {
-    pub(crate) fn new(parts: Parts) -> RegistrationService {
-        RegistrationService { parts }
+    pub(crate) fn new(components: Components) -> RegistrationService {
+        RegistrationService { components }
     }
 
     /// Refuses a request early when too many are in progress.
-    fn room_for(&self, changes: usize) -> Result<(), Status> {
-        Ok(self.parts.cluster.raft.room_for(changes)?)
+    fn check_capacity(&self, changes: usize) -> Result<(), Status> {
+        Ok(self.components.cluster.raft.check_capacity(changes)?)
     }
 
     fn command(
@@ -51,12 +51,12 @@ impl RegistrationService {
         client: &ClientConnection,
         mut request: RegisterRequest,
     ) -> Result<RegisterBatch, Status> {
-        self.parts
+        self.components
             .cluster
             .require_registry(client, request.cluster_id)?;
 
         // A route from this cluster tells the registry nothing new.
-        let cluster_id = self.parts.cluster.raft.cluster_id();
+        let cluster_id = self.components.cluster.raft.cluster_id();
         request.known_route = request
             .known_route
             .filter(|known| known.cluster_id != cluster_id);
@@ -69,12 +69,12 @@ impl RegistrationService {
         convert::register(request, tls_identity, wall_clock::now_ms()).map_err(from_invalid)
     }
 
-    fn registers_again(&self) -> RegistersAgain {
-        let cluster = &self.parts.cluster;
-        if cluster.warmup_remaining().is_some() || cluster.registers_within().is_some() {
-            RegistersAgain::AfterLostData
+    fn registers_again(&self) -> Reregistration {
+        let cluster = &self.components.cluster;
+        if cluster.warmup_remaining().is_some() || cluster.settle_remaining().is_some() {
+            Reregistration::AfterLostData
         } else {
-            RegistersAgain::AfterLostLease
+            Reregistration::AfterLostLease
         }
     }
 
@@ -85,7 +85,7 @@ impl RegistrationService {
             lease: grant.lease.0,
             ttl: Some(convert::duration(ttl)),
             keepalive_interval: Some(convert::duration(ttl / RENEWALS_PER_TTL)),
-            cluster_id: self.parts.cluster.raft.cluster_id(),
+            cluster_id: self.components.cluster.raft.cluster_id(),
         }
     }
 }
@@ -104,7 +104,7 @@ fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
     }
 }
 
-fn refused(status: Status) -> BatchResult {
+fn rejected(status: Status) -> BatchResult {
     BatchResult::Rejected(RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),
@@ -121,10 +121,10 @@ impl Registration for RegistrationService {
     ) -> Result<Response<RegisterResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        self.room_for(count(std::slice::from_ref(&request))?)?;
+        self.check_capacity(count(std::slice::from_ref(&request))?)?;
 
         let command = self.command(&client, request)?;
-        let writer = self.parts.writer(&client);
+        let writer = self.components.writer(&client);
         let grant = writer.register(command, self.registers_again()).await?;
         Ok(Response::new(self.response(&grant)))
     }
@@ -135,10 +135,10 @@ impl Registration for RegistrationService {
     ) -> Result<Response<RegisterBatchResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let requests = request.into_inner().requests;
-        self.room_for(count(&requests)?)?;
+        self.check_capacity(count(&requests)?)?;
 
         for request in &requests {
-            self.parts
+            self.components
                 .cluster
                 .require_registry(&client, request.cluster_id)?;
             // A missing permission refuses the whole batch, because a refusal for each of 1,000
@@ -156,7 +156,7 @@ impl Registration for RegistrationService {
             commands.push(self.command(&client, request));
         }
 
-        let writer = self.parts.writer(&client);
+        let writer = self.components.writer(&client);
         let grants = writer
             .register_each(commands, self.registers_again())
             .await?;
@@ -165,7 +165,7 @@ impl Registration for RegistrationService {
         for grant in grants {
             let result = match grant {
                 Ok(grant) => BatchResult::Registered(self.response(&grant)),
-                Err(status) => refused(status),
+                Err(status) => rejected(status),
             };
             results.push(RegisterBatchResult {
                 result: Some(result),
@@ -183,7 +183,7 @@ impl Registration for RegistrationService {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let permit = Permit::for_stream(request.extensions(), Resource::Leases);
         let requests = request.into_inner();
-        let session = Session::new(self.parts.clone(), client, permit, requests);
+        let session = Session::new(self.components.clone(), client, permit, requests);
         let responses = stream::unfold(session, |mut session| async move {
             let next = session.next().await?;
             Some((next, session))
@@ -197,12 +197,12 @@ impl Registration for RegistrationService {
     ) -> Result<Response<SetStatusResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.get_ref();
-        self.parts
+        self.components
             .cluster
             .require_registry(&client, request.cluster_id)?;
 
         let command = convert::set_status(request, wall_clock::now_ms()).map_err(from_invalid)?;
-        let Revision(revision) = self.parts.writer(&client).set_status(command).await?;
+        let Revision(revision) = self.components.writer(&client).set_status(command).await?;
         Ok(Response::new(SetStatusResponse { revision }))
     }
 
@@ -216,14 +216,16 @@ impl Registration for RegistrationService {
             cluster_id,
             exit_code,
         } = request.into_inner();
-        self.parts.cluster.require_registry(&client, cluster_id)?;
+        self.components
+            .cluster
+            .require_registry(&client, cluster_id)?;
 
         let Some(lease) = lease else {
             return Err(from_invalid(Invalid::new("lease", "", "must be set")));
         };
         let lease = convert::lease_key(&lease).map_err(from_invalid)?;
 
-        let writer = self.parts.writer(&client);
+        let writer = self.components.writer(&client);
         let Revision(revision) = writer.deregister(lease, exit_code).await?;
         Ok(Response::new(DeregisterResponse { revision }))
     }

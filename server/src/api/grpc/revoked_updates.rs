@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use tokio::sync::watch;
 use trimtab_proto::v1::RevokedIdentities;
 
-use crate::api::Parts;
+use crate::api::Components;
 
 /// Tells the client of one stream the revoked identities, and each change. `None`: the replica has
 /// no TLS.
@@ -13,8 +13,12 @@ use crate::api::Parts;
 pub(crate) struct RevokedUpdates(Option<watch::Receiver<HashSet<trimtab_tls::Identity>>>);
 
 impl RevokedUpdates {
-    pub(crate) fn new(parts: &Parts) -> RevokedUpdates {
-        let mut revoked = parts.net.tls.as_ref().map(|tls| tls.credentials.revoked());
+    pub(crate) fn new(components: &Components) -> RevokedUpdates {
+        let mut revoked = components
+            .net
+            .tls
+            .as_ref()
+            .map(|tls| tls.credentials.revoked());
         if let Some(revoked) = &mut revoked {
             revoked.mark_changed();
         }

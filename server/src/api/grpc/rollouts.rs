@@ -8,17 +8,17 @@ use trimtab_proto::v1::{
     StartRolloutRequest, StartRolloutResponse, UpdateRolloutRequest, UpdateRolloutResponse,
 };
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::operations::principal::Principal;
 
 #[derive(Debug)]
 pub(crate) struct RolloutsService {
-    parts: Parts,
+    components: Components,
 }
 
 impl RolloutsService {
-    pub(crate) fn new(parts: Parts) -> RolloutsService {
-        RolloutsService { parts }
+    pub(crate) fn new(components: Components) -> RolloutsService {
+        RolloutsService { components }
     }
 }
 
@@ -30,7 +30,7 @@ impl Rollouts for RolloutsService {
     ) -> Result<Response<StartRolloutResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .start_rollout(client, request.into_inner());
         Ok(Response::new(response.await?))
@@ -42,7 +42,7 @@ impl Rollouts for RolloutsService {
     ) -> Result<Response<UpdateRolloutResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .update_rollout(client, request.into_inner());
         Ok(Response::new(response.await?))
@@ -54,7 +54,7 @@ impl Rollouts for RolloutsService {
     ) -> Result<Response<InspectQueriesResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .inspect_queries(client, request.into_inner());
         Ok(Response::new(response.await?))
@@ -66,7 +66,7 @@ impl Rollouts for RolloutsService {
     ) -> Result<Response<InspectMetricsResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .inspect_metrics(client, request.into_inner());
         Ok(Response::new(response.await?))
@@ -76,7 +76,11 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<GetRolloutRequest>,
     ) -> Result<Response<GetRolloutResponse>, Status> {
-        let response = self.parts.monitor.get_rollout(request.into_inner()).await?;
+        let response = self
+            .components
+            .monitor
+            .get_rollout(request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -85,7 +89,7 @@ impl Rollouts for RolloutsService {
         request: Request<ListRolloutsRequest>,
     ) -> Result<Response<ListRolloutsResponse>, Status> {
         let response = self
-            .parts
+            .components
             .monitor
             .list_rollouts(request.into_inner())
             .await?;

@@ -13,18 +13,18 @@ use trimtab_proto::v1::{
     TeardownRequest, TeardownResponse,
 };
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::net::admission::quota::Quota;
 use crate::operations::principal::Principal;
 
 #[derive(Debug)]
 pub(crate) struct RoutingService {
-    parts: Parts,
+    components: Components,
 }
 
 impl RoutingService {
-    pub(crate) fn new(parts: Parts) -> RoutingService {
-        RoutingService { parts }
+    pub(crate) fn new(components: Components) -> RoutingService {
+        RoutingService { components }
     }
 }
 
@@ -38,7 +38,7 @@ impl Routing for RoutingService {
     ) -> Result<Response<ShiftResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .shift(client, request.into_inner())
             .await?;
@@ -51,7 +51,7 @@ impl Routing for RoutingService {
     ) -> Result<Response<RollbackResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .rollback(client, request.into_inner())
             .await?;
@@ -64,7 +64,7 @@ impl Routing for RoutingService {
     ) -> Result<Response<TeardownResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .teardown(client, request.into_inner())
             .await?;
@@ -77,7 +77,7 @@ impl Routing for RoutingService {
     ) -> Result<Response<AdjustInstanceResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .adjust_instance(client, request.into_inner())
             .await?;
@@ -90,7 +90,7 @@ impl Routing for RoutingService {
     ) -> Result<Response<ForgetResponse>, Status> {
         let client = Principal::from_extensions(request.extensions())?;
         let response = self
-            .parts
+            .components
             .operations
             .forget(client, request.into_inner())
             .await?;
@@ -101,14 +101,14 @@ impl Routing for RoutingService {
         &self,
         _request: Request<GetRevisionRequest>,
     ) -> Result<Response<GetRevisionResponse>, Status> {
-        Ok(Response::new(self.parts.monitor.get_revision().await?))
+        Ok(Response::new(self.components.monitor.get_revision().await?))
     }
 
     async fn get_route(
         &self,
         request: Request<GetRouteRequest>,
     ) -> Result<Response<GetRouteResponse>, Status> {
-        let response = self.parts.monitor.get_route(request.into_inner())?;
+        let response = self.components.monitor.get_route(request.into_inner())?;
         Ok(Response::new(response))
     }
 
@@ -116,7 +116,11 @@ impl Routing for RoutingService {
         &self,
         request: Request<HistoryRequest>,
     ) -> Result<Response<HistoryResponse>, Status> {
-        let response = self.parts.monitor.history(request.into_inner()).await?;
+        let response = self
+            .components
+            .monitor
+            .history(request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -124,7 +128,11 @@ impl Routing for RoutingService {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<DescribeResponse>, Status> {
-        let response = self.parts.monitor.describe(request.into_inner()).await?;
+        let response = self
+            .components
+            .monitor
+            .describe(request.into_inner())
+            .await?;
         Ok(Response::new(response))
     }
 
@@ -133,7 +141,7 @@ impl Routing for RoutingService {
         request: Request<DescribeAllRequest>,
     ) -> Result<Response<DescribeAllResponse>, Status> {
         let response = self
-            .parts
+            .components
             .monitor
             .describe_all(request.into_inner())
             .await?;
@@ -144,7 +152,10 @@ impl Routing for RoutingService {
 
     async fn acks(&self, request: Request<AcksRequest>) -> Result<Response<AcksStream>, Status> {
         let collections = Quota::ack_collections(request.extensions());
-        let acks = self.parts.monitor.acks(request.into_inner(), collections)?;
+        let acks = self
+            .components
+            .monitor
+            .acks(request.into_inner(), collections)?;
         Ok(Response::new(Box::pin(acks)))
     }
 }

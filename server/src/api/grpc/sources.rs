@@ -10,18 +10,18 @@ use trimtab_proto::v1::{
     RemoveSourceRequest, RemoveSourceResponse, SyncRequest, SyncResponse,
 };
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::grpc::sources::session::Session;
 use crate::auth::client_connection::ClientConnection;
 
 #[derive(Debug)]
 pub(crate) struct SourcesService {
-    parts: Parts,
+    components: Components,
 }
 
 impl SourcesService {
-    pub(crate) fn new(parts: Parts) -> SourcesService {
-        SourcesService { parts }
+    pub(crate) fn new(components: Components) -> SourcesService {
+        SourcesService { components }
     }
 }
 
@@ -34,7 +34,7 @@ impl Sources for SourcesService {
         request: Request<Streaming<SyncRequest>>,
     ) -> Result<Response<Self::SyncStream>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
-        let session = Session::new(self.parts.clone(), client, request.into_inner());
+        let session = Session::new(self.components.clone(), client, request.into_inner());
         let responses = stream::try_unfold(session, |mut session| async move {
             let response = session.next().await?;
             Ok(response.map(|response| (response, session)))
@@ -46,16 +46,21 @@ impl Sources for SourcesService {
         &self,
         _: Request<ListSourcesRequest>,
     ) -> Result<Response<ListSourcesResponse>, Status> {
-        self.parts.monitor.list_sources().await.map(Response::new)
+        self.components
+            .monitor
+            .list_sources()
+            .await
+            .map(Response::new)
     }
 
     async fn allow_source(
         &self,
         request: Request<AllowSourceRequest>,
     ) -> Result<Response<AllowSourceResponse>, Status> {
-        let client = ClientConnection::from_extensions(request.extensions())?.proven()?;
+        let client =
+            ClientConnection::from_extensions(request.extensions())?.authenticated_identity()?;
         let response = self
-            .parts
+            .components
             .operations
             .allow_source(client, request.into_inner());
         let change = Some(response.await?);
@@ -66,9 +71,10 @@ impl Sources for SourcesService {
         &self,
         request: Request<RemoveSourceRequest>,
     ) -> Result<Response<RemoveSourceResponse>, Status> {
-        let client = ClientConnection::from_extensions(request.extensions())?.proven()?;
+        let client =
+            ClientConnection::from_extensions(request.extensions())?.authenticated_identity()?;
         let response = self
-            .parts
+            .components
             .operations
             .remove_source(client, request.into_inner());
         let change = Some(response.await?);

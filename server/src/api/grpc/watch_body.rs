@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::grpc::encoded_messages::{trailers, watch_requests};
 use crate::api::grpc::revoked_updates::RevokedUpdates;
 use crate::api::grpc::watch_protocol::{ReplicaInfo, Update, WatchStream};
@@ -25,38 +25,38 @@ use crate::net::admission::limits::REQUEST_BYTES_MAX;
 use crate::net::admission::quota::Permit;
 
 /// Number of callers that a replica can accept in a second without a delay for others.
-const WELCOMES_PER_SECOND: u64 = 5_000;
+const RECONNECTS_PER_SECOND: u64 = 5_000;
 
 /// Minimum time over which callers leave a replica that stops.
-const LEAVE_WITHIN_MIN: Duration = Duration::from_millis(100);
+const RECONNECT_WINDOW_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum time over which callers leave a replica that stops. The other replicas wait 8 seconds
-/// for these callers (`CLIENTS_RETURN_WITHIN`).
-const LEAVE_WITHIN_MAX: Duration = Duration::from_secs(3);
+/// for these callers (`CLIENT_RECONNECT_WINDOW`).
+const RECONNECT_WINDOW_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum number of requests of one stream that are handled before other tasks can run.
 const REQUESTS_PER_POLL: usize = 128;
 
 /// A watch stream as the body of its response. It is dropped when the caller disconnects.
 pub(super) struct Session {
-    parts: Parts,
+    components: Components,
     requests: Streaming<WatchRequest>,
     stream: WatchStream,
     /// The quota for the subscriptions of the stream.
     permit: Permit,
     _server_state: Subscription,
     /// Returns when the caller must leave this connection.
-    leaving: Pin<Box<WaitForCancellationFutureOwned>>,
+    client_shutdown: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Answers that wait to be sent: at most the answers to the requests of one poll.
-    answers: VecDeque<Update>,
+    responses: VecDeque<Update>,
     revoked: RevokedUpdates,
     /// The value of `possibly_stale` that the caller was told last.
     sent_cut_off: bool,
     /// Whether the last poll sent an answer and read no requests.
     has_sent: bool,
     /// The status with which the stream ends.
-    ending: Option<Result<(), Status>>,
-    ended: bool,
+    final_status: Option<Result<(), Status>>,
+    is_finished: bool,
 }
 
 impl Drop for Session {
@@ -64,44 +64,44 @@ impl Drop for Session {
         // The stream counts as broken even if the caller has ended it. The caller may be connecting
         // to another replica, and uses its last view until then.
         self.stream
-            .stream_broke(self.parts.cluster.started.elapsed());
+            .on_disconnect(self.components.cluster.started.elapsed());
     }
 }
 
 impl Session {
     pub(super) fn new(
-        parts: Parts,
+        components: Components,
         client: Arc<ClientConnection>,
         body: Body,
         permit: Permit,
         is_current: bool,
     ) -> Session {
-        let leaving = Box::pin(client.leaving.clone().cancelled_owned());
-        let views = Arc::clone(&parts.callers.views);
-        let callers = Arc::clone(&parts.callers.connected);
+        let client_shutdown = Box::pin(client.shutdown.clone().cancelled_owned());
+        let views = Arc::clone(&components.callers.views);
+        let callers = Arc::clone(&components.callers.connected);
         let replica = ReplicaInfo {
-            replica: parts.cluster.id,
-            cluster: parts.cluster.raft.cluster_id(),
-            warmup_remaining: parts.cluster.warmup_remaining(),
-            restored_from: parts.cluster.restored_from(),
+            replica: components.cluster.id,
+            cluster: components.cluster.raft.cluster_id(),
+            warmup_remaining: components.cluster.warmup_remaining(),
+            restored_from: components.cluster.restored_from(),
             is_current,
         };
-        let reports = Arc::clone(&parts.callers.reports);
+        let reports = Arc::clone(&components.callers.reports);
         let stream = WatchStream::new(replica, client, views, callers, reports);
 
         Session {
-            _server_state: parts.callers.server_state.subscribe(stream.notifier()),
+            _server_state: components.callers.server_state.subscribe(stream.notifier()),
             stream,
             permit,
-            leaving,
-            revoked: RevokedUpdates::new(&parts),
-            sent_cut_off: parts.callers.server_state.is_cut_off(),
-            parts,
+            client_shutdown,
+            revoked: RevokedUpdates::new(&components),
+            sent_cut_off: components.callers.server_state.is_isolated(),
+            components,
             has_sent: false,
             requests: watch_requests(body, REQUEST_BYTES_MAX),
-            answers: VecDeque::new(),
-            ending: None,
-            ended: false,
+            responses: VecDeque::new(),
+            final_status: None,
+            is_finished: false,
         }
     }
 
@@ -112,24 +112,27 @@ impl Session {
                 Poll::Pending => return false,
                 Poll::Ready(Some(Ok(request))) => request,
                 Poll::Ready(Some(Err(status))) => {
-                    self.ending = Some(Err(status));
+                    self.final_status = Some(Err(status));
                     return false;
                 }
                 // The caller has disconnected.
                 Poll::Ready(None) => {
-                    self.ending = Some(Ok(()));
+                    self.final_status = Some(Ok(()));
                     return false;
                 }
             };
-            let now = self.parts.cluster.started.elapsed();
-            let handled = self.stream.handle_request(now, request).and_then(|answer| {
-                self.permit.resize(self.stream.subscriptions())?;
-                Ok(answer)
-            });
+            let now = self.components.cluster.started.elapsed();
+            let handled = self
+                .stream
+                .handle_request(now, request)
+                .and_then(|response| {
+                    self.permit.resize(self.stream.subscriptions())?;
+                    Ok(response)
+                });
             match handled {
-                Ok(answer) => self.answers.extend(answer.map(Update::own)),
+                Ok(response) => self.responses.extend(response.map(Update::owned)),
                 Err(status) => {
-                    self.ending = Some(Err(status));
+                    self.final_status = Some(Err(status));
                     return false;
                 }
             }
@@ -139,52 +142,52 @@ impl Session {
 
     /// Ends the stream with a goodbye if the replica stops, or if the caller must leave this
     /// connection.
-    fn poll_leaving(&mut self, context: &mut Context<'_>) {
+    fn poll_going_away(&mut self, context: &mut Context<'_>) {
         // If the replica stops, all its callers leave together. Otherwise only this caller does.
-        let leaving_callers = if self.parts.callers.server_state.is_stopping() {
-            self.parts.callers.connected.count()
-        } else if self.leaving.as_mut().poll(context).is_ready() {
+        let leaving_callers = if self.components.callers.server_state.is_stopping() {
+            self.components.callers.connected.count()
+        } else if self.client_shutdown.as_mut().poll(context).is_ready() {
             1
         } else {
             return;
         };
 
-        if self.ending.is_none() {
-            let going_away = watch_response::Kind::GoingAway(goodbye(leaving_callers));
-            self.answers.push_back(Update::own(going_away));
-            self.ending = Some(Ok(()));
+        if self.final_status.is_none() {
+            let going_away = watch_response::Kind::GoingAway(going_away_message(leaving_callers));
+            self.responses.push_back(Update::owned(going_away));
+            self.final_status = Some(Ok(()));
         }
     }
 
     /// The next answer.
-    fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
-        if self.stream.is_welcomed()
+    fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
+        if self.stream.has_sent_welcome()
             && let Some(revoked) = self.revoked.next()
         {
             let revoked = watch_response::Kind::Revoked(revoked);
-            self.answers.push_back(Update::own(revoked));
+            self.responses.push_back(Update::owned(revoked));
         }
 
-        let is_cut_off = self.parts.callers.server_state.is_cut_off();
-        if let Some(answer) = self.answers.pop_front() {
-            self.sent_cut_off = is_cut_off;
-            return Poll::Ready(answer.framed(is_cut_off));
+        let is_isolated = self.components.callers.server_state.is_isolated();
+        if let Some(response) = self.responses.pop_front() {
+            self.sent_cut_off = is_isolated;
+            return Poll::Ready(response.framed(is_isolated));
         }
 
         // The caller learns at once that its views may be stale, or no longer are, even if no
         // service has changed.
-        if is_cut_off != self.sent_cut_off {
-            self.sent_cut_off = is_cut_off;
-            let nothing_else = WatchResponse {
+        if is_isolated != self.sent_cut_off {
+            self.sent_cut_off = is_isolated;
+            let staleness_update = WatchResponse {
                 kind: None,
-                possibly_stale: is_cut_off,
+                possibly_stale: is_isolated,
             };
-            return Poll::Ready(convert::frame(&nothing_else));
+            return Poll::Ready(convert::frame(&staleness_update));
         }
 
         self.stream
             .poll_update(context)
-            .map(|update| update.framed(is_cut_off))
+            .map(|update| update.framed(is_isolated))
     }
 }
 
@@ -197,37 +200,37 @@ impl HttpBody for Session {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        if this.ended {
+        if this.is_finished {
             return Poll::Ready(None);
         }
 
         // The waker is set before anything is read, so that a later change wakes this task.
         this.stream.notifier().set_waker(context);
-        this.poll_leaving(context);
+        this.poll_going_away(context);
 
         // Most wake-ups are for a change of a service, so an update is sent before the requests are
         // polled, which takes the lock of the connection. The next poll skips this step, so that a
         // steady flow of updates cannot keep the requests from being read.
-        if this.ending.is_none() {
+        if this.final_status.is_none() {
             if this.has_sent {
                 this.has_sent = false;
-            } else if let Poll::Ready(bytes) = this.poll_answer(context) {
+            } else if let Poll::Ready(bytes) = this.poll_response(context) {
                 this.has_sent = true;
                 return Poll::Ready(Some(Ok(Frame::data(bytes))));
             }
         }
 
-        let has_more_requests = this.ending.is_none() && this.handle_requests(context);
+        let has_more_requests = this.final_status.is_none() && this.handle_requests(context);
 
         // A stream that ends still sends the answers that are waiting, but no further updates.
-        let may_send = this.ending.is_none() || !this.answers.is_empty();
-        if may_send && let Poll::Ready(bytes) = this.poll_answer(context) {
+        let can_send = this.final_status.is_none() || !this.responses.is_empty();
+        if can_send && let Poll::Ready(bytes) = this.poll_response(context) {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
 
-        if let Some(ending) = this.ending.take() {
-            this.ended = true;
-            return Poll::Ready(Some(Ok(Frame::trailers(trailers(ending)))));
+        if let Some(final_status) = this.final_status.take() {
+            this.is_finished = true;
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers(final_status)))));
         }
         if has_more_requests {
             context.waker().wake_by_ref();
@@ -236,14 +239,14 @@ impl HttpBody for Session {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.ended
+        self.is_finished
     }
 }
 
 /// Spreads the reconnects of this number of callers over time.
-fn goodbye(callers: usize) -> GoingAway {
-    let millis = callers as u64 * 1_000 / WELCOMES_PER_SECOND;
-    let within = Duration::from_millis(millis).clamp(LEAVE_WITHIN_MIN, LEAVE_WITHIN_MAX);
+fn going_away_message(callers: usize) -> GoingAway {
+    let millis = callers as u64 * 1_000 / RECONNECTS_PER_SECOND;
+    let within = Duration::from_millis(millis).clamp(RECONNECT_WINDOW_MIN, RECONNECT_WINDOW_MAX);
     GoingAway {
         reconnect_within: Some(convert::duration(within)),
     }
@@ -255,7 +258,7 @@ mod tests {
 
     #[test]
     fn reconnects_are_spread_over_at_most_three_seconds() {
-        let within = |callers| goodbye(callers).reconnect_within;
+        let within = |callers| going_away_message(callers).reconnect_within;
         let millis = |millis| Some(convert::duration(Duration::from_millis(millis)));
         assert_eq!(within(0), millis(100));
         assert_eq!(within(5_000), millis(1_000));

@@ -10,14 +10,14 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 use trimtab_load::dependencies::Source;
-use trimtab_load::load::called;
+use trimtab_load::load::parse_target_group;
 use trimtab_proto::REPORTED_INSTANCES_MAX;
 use trimtab_proto::v1::{
     Absent, GroupLoad, Hello, InstanceErrors, LoadReports, Subscribe, Unchanged, WatchRequest,
     WatchResponse, Welcome, watch_request, watch_response,
 };
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
-use trimtab_registry::printable::chosen_name;
+use trimtab_registry::printable::sanitize_client_name;
 use trimtab_registry::rejection::Invalid;
 use trimtab_tls::Identity;
 
@@ -25,7 +25,7 @@ use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{ConnectedCallers, ConnectionId};
 use crate::callers::reports;
 use crate::callers::reports::report_limit::{REPORT_INTERVAL, ReportLimit};
-use crate::callers::reports::totals::{Reported, Reports, Subject};
+use crate::callers::reports::totals::{ReportedLoad, Reports, Subject};
 use crate::callers::views::encoded_view::PublishedView;
 use crate::callers::views::notifier::Notifier;
 use crate::callers::views::store::{Subscription, Views};
@@ -81,13 +81,13 @@ struct WatchedService {
     /// The revision from which the next delta starts. `None` if the caller needs a whole view.
     sent_revision: Option<u64>,
     /// The newest revision of any answer. An ack of a later revision is not valid.
-    newest_revision: u64,
+    latest_revision: u64,
 }
 
 /// The entries of one load report, after they were checked against the views.
 #[derive(Default)]
-struct CheckedReport {
-    loads: Vec<(Subject, Reported)>,
+struct ValidatedReport {
+    loads: Vec<(Subject, ReportedLoad)>,
     /// The number of calls in flight to each group.
     in_flight: Vec<((ServiceName, GroupName), u64)>,
 }
@@ -97,7 +97,7 @@ pub enum Update {
     /// An answer to many callers: encoded once, in a gRPC frame.
     Shared(Bytes),
     /// An answer to one caller.
-    Own(Box<watch_response::Kind>),
+    Owned(Box<watch_response::Kind>),
 }
 
 impl Drop for WatchStream {
@@ -136,7 +136,7 @@ impl WatchStream {
     }
 
     /// Whether the caller has got its first answer.
-    pub(super) fn is_welcomed(&self) -> bool {
+    pub(super) fn has_sent_welcome(&self) -> bool {
         self.connection.is_some()
     }
 
@@ -144,9 +144,10 @@ impl WatchStream {
         self.services.len()
     }
 
-    pub fn stream_broke(&mut self, now: Duration) {
+    pub fn on_disconnect(&mut self, now: Duration) {
         if let Some(connection) = self.connection.take() {
-            self.callers.broke(now, connection, self.client.identity());
+            self.callers
+                .mark_broken(now, connection, self.client.identity());
         }
     }
 
@@ -196,7 +197,7 @@ impl WatchStream {
                 let service = ServiceName::parse(&ack.service).map_err(from_invalid)?;
                 // A caller can only confirm a revision that this stream has already reached.
                 if let Some(watched) = self.services.get(&service)
-                    && ack.revision <= watched.newest_revision
+                    && ack.revision <= watched.latest_revision
                 {
                     self.callers.confirm(connection, &service, ack.revision);
                 }
@@ -235,9 +236,9 @@ impl WatchStream {
         }
 
         self.client
-            .add_use(|| format!("caller {}", chosen_name(&hello.name)));
+            .add_use(|| format!("caller {}", sanitize_client_name(&hello.name)));
         let caller_id = self.client.with_owner(hello.caller_id);
-        let name = self.client.own_id(&hello.name);
+        let name = self.client.qualified_id(&hello.name);
         self.source = self.client.source_of_requests(&hello.part_of);
 
         if hello.observer {
@@ -247,7 +248,7 @@ impl WatchStream {
             if hello.is_link {
                 self.callers.mark_as_link(connection);
             }
-            let zone = chosen_name(&hello.zone);
+            let zone = sanitize_client_name(&hello.zone);
             self.callers
                 .set_details(connection, &zone, self.source.release.clone());
             self.connection = Some(connection);
@@ -290,7 +291,7 @@ impl WatchStream {
                     accepts_deltas: request.accepts_deltas,
                     known_view: Some(request),
                     sent_revision: None,
-                    newest_revision: 0,
+                    latest_revision: 0,
                 };
                 self.services.insert(service, watched);
             }
@@ -318,40 +319,40 @@ impl WatchStream {
             )));
         }
 
-        let mut checked = CheckedReport::default();
+        let mut validated = ValidatedReport::default();
         for group_load in &reports.loads {
-            self.add_group_load(&mut checked, group_load)?;
+            self.add_group_load(&mut validated, group_load)?;
         }
         for errors in reports.instance_errors.iter().take(REPORTED_INSTANCES_MAX) {
-            self.add_instance_errors(&mut checked, errors)?;
+            self.add_instance_errors(&mut validated, errors)?;
         }
 
         let identity = self.client.identity().map(Identity::as_str);
         self.reports.count_dependencies(
             now,
             &self.source,
-            checked
+            validated
                 .loads
                 .iter()
                 .map(|(subject, requests)| (subject, requests)),
         );
-        self.reports.report(now, identity, checked.loads);
-        self.callers.set_in_flight(connection, checked.in_flight);
+        self.reports.report(now, identity, validated.loads);
+        self.callers.set_in_flight(connection, validated.in_flight);
         Ok(())
     }
 
-    /// Adds the calls to one group to `checked`.
+    /// Adds the calls to one group to `validated`.
     ///
     /// The calls count only if the stream subscribes to the service, and the service and the group
     /// exist. Otherwise a caller could fill the memory with invented names.
     fn add_group_load(
         &self,
-        checked: &mut CheckedReport,
+        validated: &mut ValidatedReport,
         group_load: &GroupLoad,
     ) -> Result<(), Status> {
         let service = ServiceName::parse(&group_load.service).map_err(from_invalid)?;
         // Calls that found no instance have no group.
-        let group = called(&group_load.group).map_err(from_invalid)?;
+        let group = parse_target_group(&group_load.group).map_err(from_invalid)?;
         let latest = self.views.latest(&service);
 
         let mut requests_in_flight = 0;
@@ -361,7 +362,7 @@ impl WatchStream {
         {
             let load = reports::convert::load(group_load).map_err(from_invalid)?;
             let subject = Subject::new(&present.view, group.clone()).by_rule(group_load.by_rule);
-            checked.loads.push((subject, load));
+            validated.loads.push((subject, load));
             requests_in_flight = group_load.in_flight;
         }
 
@@ -369,18 +370,18 @@ impl WatchStream {
         if let Some(group) = group {
             // Calls to the name `GROUP.SERVICE` are in flight to the service that has the group.
             let service = latest.group_of().cloned().unwrap_or(service);
-            checked
+            validated
                 .in_flight
                 .push(((service, group), requests_in_flight));
         }
         Ok(())
     }
 
-    /// Adds the failed calls to one instance to `checked`, if the stream subscribes to the service
+    /// Adds the failed calls to one instance to `validated`, if the stream subscribes to the service
     /// and the instance exists.
     fn add_instance_errors(
         &self,
-        checked: &mut CheckedReport,
+        validated: &mut ValidatedReport,
         errors: &InstanceErrors,
     ) -> Result<(), Status> {
         let service = ServiceName::parse(&errors.service).map_err(from_invalid)?;
@@ -397,7 +398,7 @@ impl WatchStream {
                 ..Subject::new(&present.view, Some(group)).by_rule(errors.by_rule)
             };
             let load = reports::convert::instance_load(errors);
-            checked.loads.push((subject, load.into()));
+            validated.loads.push((subject, load.into()));
         }
         Ok(())
     }
@@ -435,9 +436,9 @@ impl WatchedService {
             if let Some(present) = published.present()
                 && has_view(present, &known_view)
             {
-                self.newest_revision = revision;
+                self.latest_revision = revision;
                 self.sent_revision = Some(revision);
-                return Some(Update::own(watch_response::Kind::Unchanged(Unchanged {
+                return Some(Update::owned(watch_response::Kind::Unchanged(Unchanged {
                     service: service.to_string(),
                     revision,
                 })));
@@ -448,10 +449,10 @@ impl WatchedService {
             return None;
         }
 
-        self.newest_revision = revision;
+        self.latest_revision = revision;
         let Some(present) = published.present() else {
             self.sent_revision = None;
-            return Some(Update::own(watch_response::Kind::Absent(Absent {
+            return Some(Update::owned(watch_response::Kind::Absent(Absent {
                 service: service.to_string(),
                 revision,
             })));
@@ -493,8 +494,8 @@ fn has_view(present: &PublishedView, known_view: &Subscribe) -> bool {
 
 impl Update {
     /// An answer to one caller.
-    pub(super) fn own(kind: watch_response::Kind) -> Update {
-        Update::Own(Box::new(kind))
+    pub(super) fn owned(kind: watch_response::Kind) -> Update {
+        Update::Owned(Box::new(kind))
     }
 
     /// The encoded answer in a gRPC frame.
@@ -502,7 +503,7 @@ impl Update {
         match self {
             Update::Shared(frame) if !possibly_stale => frame,
             Update::Shared(frame) => convert::frame_with(&frame, &STALE_FIELD),
-            Update::Own(kind) => convert::frame(&WatchResponse {
+            Update::Owned(kind) => convert::frame(&WatchResponse {
                 kind: Some(*kind),
                 possibly_stale,
             }),
@@ -512,6 +513,6 @@ impl Update {
     /// The decoded answer, for tests and the simulation.
     pub fn decoded(self, possibly_stale: bool) -> Option<WatchResponse> {
         let frame = self.framed(possibly_stale);
-        WatchResponse::decode(frame.slice(convert::FRAME_HEAD_BYTES..)).ok()
+        WatchResponse::decode(frame.slice(convert::FRAME_HEADER_BYTES..)).ok()
     }
 }

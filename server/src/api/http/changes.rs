@@ -16,9 +16,9 @@ use trimtab_proto::v1::{
 };
 
 use self::policy::Policy;
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::http::extract::{Change, Empty, Instance, millis};
-use crate::api::http::reads::Answer;
+use crate::api::http::reads::JsonResult;
 use crate::net::admission::http_error::HttpError;
 
 mod policy;
@@ -106,9 +106,9 @@ pub(crate) struct Capacity {
 }
 
 pub(crate) async fn canary(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Canary>,
-) -> Answer<ShiftResponse> {
+) -> JsonResult<ShiftResponse> {
     let body = &change.body;
     let shift = ServiceShift {
         service: change.service.clone(),
@@ -121,13 +121,13 @@ pub(crate) async fn canary(
         min_ready: body.min_ready,
         ..ServiceShift::default()
     };
-    send_shifts(&parts, change, vec![shift]).await
+    send_shifts(&components, change, vec![shift]).await
 }
 
 pub(crate) async fn shift(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Shift>,
-) -> Answer<ShiftResponse> {
+) -> JsonResult<ShiftResponse> {
     let body = &change.body;
     let weights = body.weights.iter().map(|(group, weight)| GroupWeight {
         group: group.clone(),
@@ -142,13 +142,13 @@ pub(crate) async fn shift(
         min_ready: body.min_ready,
         ..ServiceShift::default()
     };
-    send_shifts(&parts, change, vec![shift]).await
+    send_shifts(&components, change, vec![shift]).await
 }
 
 pub(crate) async fn switch(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Switch>,
-) -> Answer<ShiftResponse> {
+) -> JsonResult<ShiftResponse> {
     let body = &change.body;
     let switch = |(service, group): (&String, &String)| ServiceShift {
         service: service.clone(),
@@ -161,32 +161,36 @@ pub(crate) async fn switch(
         ..switch((&change.service, &body.group))
     }];
     shifts.extend(body.with.iter().map(switch));
-    send_shifts(&parts, change, shifts).await
+    send_shifts(&components, change, shifts).await
 }
 
 pub(crate) async fn policy(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Policy>,
-) -> Answer<ShiftResponse> {
+) -> JsonResult<ShiftResponse> {
     // The settings that the request leaves out must be the newest ones.
-    parts.monitor.get_revision().await?;
+    components.monitor.get_revision().await?;
     let service = change.service.clone();
-    let current = parts.monitor.get_route(GetRouteRequest { service })?;
+    let current = components.monitor.get_route(GetRouteRequest { service })?;
 
     let expected = change.body.expected_route_revision;
     let shift = ServiceShift {
         service: change.service.clone(),
-        policy: Some(change.body.over(current.route().policy.unwrap_or_default())),
+        policy: Some(
+            change
+                .body
+                .apply_to(current.route().policy.unwrap_or_default()),
+        ),
         expected_route_revision: expected.or(Some(current.route_revision)),
         ..ServiceShift::default()
     };
-    send_shifts(&parts, change, vec![shift]).await
+    send_shifts(&components, change, vec![shift]).await
 }
 
 pub(crate) async fn rules(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Rules>,
-) -> Answer<ShiftResponse> {
+) -> JsonResult<ShiftResponse> {
     let rules = change.body.rules.clone();
     let shift = ServiceShift {
         service: change.service.clone(),
@@ -194,23 +198,25 @@ pub(crate) async fn rules(
         expected_route_revision: change.body.expected_route_revision,
         ..ServiceShift::default()
     };
-    send_shifts(&parts, change, vec![shift]).await
+    send_shifts(&components, change, vec![shift]).await
 }
 
 async fn send_shifts<T>(
-    parts: &Parts,
+    components: &Components,
     change: Change<T>,
     shifts: Vec<ServiceShift>,
-) -> Answer<ShiftResponse> {
+) -> JsonResult<ShiftResponse> {
     let options = change.options;
     let request = ShiftRequest { shifts, options };
-    Ok(Json(parts.operations.shift(change.client, request).await?))
+    Ok(Json(
+        components.operations.shift(change.client, request).await?,
+    ))
 }
 
 pub(crate) async fn rollback(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Rollback>,
-) -> Answer<RollbackResponse> {
+) -> JsonResult<RollbackResponse> {
     let body = change.body;
     let undo = match (body.group, body.last_change, body.to_revision) {
         (None, false, None) => None,
@@ -239,14 +245,17 @@ pub(crate) async fn rollback(
     let options = change.options;
     let request = RollbackRequest { targets, options };
     Ok(Json(
-        parts.operations.rollback(change.client, request).await?,
+        components
+            .operations
+            .rollback(change.client, request)
+            .await?,
     ))
 }
 
 pub(crate) async fn teardown(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Teardown>,
-) -> Answer<TeardownResponse> {
+) -> JsonResult<TeardownResponse> {
     let request = TeardownRequest {
         service: change.service,
         group: change.body.group,
@@ -258,26 +267,31 @@ pub(crate) async fn teardown(
         ignore_alarms: change.body.ignore_alarms,
     };
     Ok(Json(
-        parts.operations.teardown(change.client, request).await?,
+        components
+            .operations
+            .teardown(change.client, request)
+            .await?,
     ))
 }
 
 pub(crate) async fn forget(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Empty>,
-) -> Answer<ForgetResponse> {
+) -> JsonResult<ForgetResponse> {
     let request = ForgetRequest {
         services: vec![change.service],
         options: change.options,
     };
-    Ok(Json(parts.operations.forget(change.client, request).await?))
+    Ok(Json(
+        components.operations.forget(change.client, request).await?,
+    ))
 }
 
 pub(crate) async fn drain(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Instance(instance_id): Instance,
     change: Change<Drain>,
-) -> Answer<AdjustInstanceResponse> {
+) -> JsonResult<AdjustInstanceResponse> {
     let request = AdjustInstanceRequest {
         instance_id,
         adjustment: Some(Adjustment::Drain(true)),
@@ -285,49 +299,49 @@ pub(crate) async fn drain(
         drain_for: millis(change.body.for_ms),
         ..AdjustInstanceRequest::default()
     };
-    adjust(&parts, change, request).await
+    adjust(&components, change, request).await
 }
 
 pub(crate) async fn undrain(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Instance(instance_id): Instance,
     change: Change<Undrain>,
-) -> Answer<AdjustInstanceResponse> {
+) -> JsonResult<AdjustInstanceResponse> {
     let request = AdjustInstanceRequest {
         instance_id,
         adjustment: Some(Adjustment::Drain(false)),
         expected_route_revision: change.body.expected_route_revision,
         ..AdjustInstanceRequest::default()
     };
-    adjust(&parts, change, request).await
+    adjust(&components, change, request).await
 }
 
 pub(crate) async fn capacity(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Instance(instance_id): Instance,
     change: Change<Capacity>,
-) -> Answer<AdjustInstanceResponse> {
+) -> JsonResult<AdjustInstanceResponse> {
     let request = AdjustInstanceRequest {
         instance_id,
         adjustment: Some(Adjustment::Capacity(change.body.capacity)),
         expected_route_revision: change.body.expected_route_revision,
         ..AdjustInstanceRequest::default()
     };
-    adjust(&parts, change, request).await
+    adjust(&components, change, request).await
 }
 
 async fn adjust<T>(
-    parts: &Parts,
+    components: &Components,
     change: Change<T>,
     request: AdjustInstanceRequest,
-) -> Answer<AdjustInstanceResponse> {
+) -> JsonResult<AdjustInstanceResponse> {
     let request = AdjustInstanceRequest {
         service: change.service,
         options: change.options,
         ..request
     };
     Ok(Json(
-        parts
+        components
             .operations
             .adjust_instance(change.client, request)
             .await?,

@@ -71,8 +71,8 @@ pub(crate) async fn page(uri: Uri) -> Html<String> {
 }
 
 pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, HttpError> {
-    let wanted = uri.path().strip_prefix("/assets/");
-    let found = ASSETS.iter().find(|(name, _)| Some(*name) == wanted);
+    let requested = uri.path().strip_prefix("/assets/");
+    let found = ASSETS.iter().find(|(name, _)| Some(*name) == requested);
     let (name, content) = found.ok_or_else(|| Status::not_found("there is no such file"))?;
 
     let content_type = match name.rsplit('.').next() {

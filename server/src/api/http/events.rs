@@ -23,7 +23,7 @@ use tonic::Status;
 use trimtab_proto::v1::{DescribeRequest, DescribeResponse, InstanceDetail, InstanceStatus};
 use trimtab_registry::name::ServiceName;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::http::extract::Query;
 use crate::api::http::reads::page_size;
 use crate::auth::client_connection::ClientConnection;
@@ -71,7 +71,7 @@ enum Topic {
 
 /// The topics that have viewers.
 pub(crate) struct Feeds {
-    parts: Parts,
+    components: Components,
     /// The last event of each topic. Empty before the first.
     events: Mutex<HashMap<Topic, watch::Sender<Bytes>>>,
 }
@@ -97,11 +97,11 @@ pub(crate) async fn get(
     };
 
     // A replica that has not caught up answers with an error, so that the client tries another.
-    feeds.parts.cluster.require_caught_up()?;
+    feeds.components.cluster.require_caught_up()?;
     let leaving = ClientConnection::from_extensions(&extensions)?
-        .leaving
+        .shutdown
         .clone();
-    let stop = feeds.parts.cluster.stop.clone();
+    let stop = feeds.components.cluster.stop.clone();
     let ended = async move { leaving.run_until_cancelled(stop.cancelled()).await };
 
     let heartbeats = stream::repeat(()).then(async |()| {
@@ -124,9 +124,9 @@ pub(crate) async fn get(
 }
 
 impl Feeds {
-    pub(super) fn new(parts: Parts) -> Feeds {
+    pub(super) fn new(components: Components) -> Feeds {
         Feeds {
-            parts,
+            components,
             events: Mutex::default(),
         }
     }
@@ -135,9 +135,9 @@ impl Feeds {
         let mut events = self.events.lock();
         let sender = events.entry(topic).or_insert_with_key(|topic| {
             let sender = watch::Sender::new(Bytes::new());
-            let producing = Arc::clone(self).produce(topic.clone(), sender.clone());
-            let stop = self.parts.cluster.stop.clone();
-            tokio::spawn(stop.run_until_cancelled_owned(producing));
+            let producer = Arc::clone(self).produce(topic.clone(), sender.clone());
+            let stop = self.components.cluster.stop.clone();
+            tokio::spawn(stop.run_until_cancelled_owned(producer));
             sender
         });
         sender.subscribe()
@@ -148,13 +148,13 @@ impl Feeds {
         // The first event is built from the last status. With many services, collecting a new one
         // would delay the first page.
         if let (Topic::Overview(selection), Some(status)) =
-            (&topic, self.parts.monitor.last_status())
+            (&topic, self.components.monitor.last_status())
         {
             sender.send_replace(encode("status", &status.page(selection)));
         }
 
-        while let Some(period) = self.period_or_end(&topic) {
-            let changes = self.parts.monitor.timeline.changes();
+        while let Some(period) = self.next_period(&topic) {
+            let changes = self.components.monitor.timeline.changes();
             // A panic is caught and sent as a problem. If it ended this task, the viewers would
             // take the last status for a current one.
             let event = AssertUnwindSafe(self.status(&topic))
@@ -167,7 +167,7 @@ impl Feeds {
             // The wait ends early after a change by an operator or a rollout.
             for _ in 0..CHECKS_PER_PERIOD {
                 sleep(period / CHECKS_PER_PERIOD).await;
-                if self.parts.monitor.timeline.changes() != changes {
+                if self.components.monitor.timeline.changes() != changes {
                     break;
                 }
             }
@@ -175,7 +175,7 @@ impl Feeds {
     }
 
     /// The time between two events. Removes the topic and returns `None` if it has no viewer.
-    fn period_or_end(&self, topic: &Topic) -> Option<Duration> {
+    fn next_period(&self, topic: &Topic) -> Option<Duration> {
         let mut events = self.events.lock();
         if events.get(topic)?.is_closed() {
             events.remove(topic);
@@ -190,31 +190,34 @@ impl Feeds {
     }
 
     async fn status(&self, topic: &Topic) -> Result<Bytes, Status> {
-        let parts = &self.parts;
+        let components = &self.components;
         Ok(match topic {
             Topic::Overview(selection) => encode(
                 "status",
-                &parts.monitor.recent_status().await?.page(selection),
+                &components.monitor.recent_status().await?.page(selection),
             ),
             Topic::Service(service) => {
                 let service = service.to_string();
-                let mut described = parts.monitor.describe(DescribeRequest { service }).await?;
-                parts.monitor.add_alarm_times(&mut described);
-                limit_instances(&mut described);
-                encode("status", &described)
+                let mut description = components
+                    .monitor
+                    .describe(DescribeRequest { service })
+                    .await?;
+                components.monitor.add_alarm_times(&mut description);
+                limit_instances(&mut description);
+                encode("status", &description)
             }
-            Topic::Cluster => encode("status", &parts.monitor.cluster_status().await),
+            Topic::Cluster => encode("status", &components.monitor.cluster_status().await),
         })
     }
 }
 
 /// Cuts the list of instances to [`INSTANCES_MAX`], because a service can have 20,000. Instances
 /// with the most errors are kept first, and among equals those that are not ready.
-fn limit_instances(described: &mut DescribeResponse) {
-    if described.instances.len() > INSTANCES_MAX {
+fn limit_instances(description: &mut DescribeResponse) {
+    if description.instances.len() > INSTANCES_MAX {
         let is_ready =
             |detail: &InstanceDetail| detail.instance().status() == InstanceStatus::Ready;
-        let instances = &mut described.instances;
+        let instances = &mut description.instances;
         instances.sort_by_key(|detail| (Reverse(detail.errors), is_ready(detail)));
         instances.truncate(INSTANCES_MAX);
     }

@@ -122,7 +122,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
             .map_err(|error| HttpError::invalid(error.body_text()))?;
         let mut fields = object(&bytes)?;
         let options = OPTIONS.iter().filter_map(|name| fields.remove_entry(*name));
-        let options: Options = typed(options.collect())?;
+        let options: Options = deserialize_fields(options.collect())?;
 
         Ok(Change {
             service: service.to_string(),
@@ -136,7 +136,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
                 started_at_revision: None,
                 retry: options.retry,
             }),
-            body: typed(fields)?,
+            body: deserialize_fields(fields)?,
         })
     }
 }
@@ -161,22 +161,22 @@ fn object(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
             "the body must be a JSON object, at least {{}}: {error}"
         ))
     })?;
-    refuse_null(&fields)?;
+    reject_null(&fields)?;
     Ok(fields)
 }
 
 /// jq writes null for a missing value. To ignore it could widen a change, or drop its condition.
-fn refuse_null(fields: &Map<String, Value>) -> Result<(), HttpError> {
+fn reject_null(fields: &Map<String, Value>) -> Result<(), HttpError> {
     fields.iter().try_for_each(|(name, value)| match value {
         Value::Null => Err(HttpError::invalid(format!(
             "{name:?} is null; give it a value, or leave it out"
         ))),
-        Value::Object(inner) => refuse_null(inner),
+        Value::Object(inner) => reject_null(inner),
         _ => Ok(()),
     })
 }
 
-fn typed<T: DeserializeOwned>(fields: Map<String, Value>) -> Result<T, HttpError> {
+fn deserialize_fields<T: DeserializeOwned>(fields: Map<String, Value>) -> Result<T, HttpError> {
     let parsed = serde_path_to_error::deserialize(Value::Object(fields));
     parsed.map_err(|error| HttpError::invalid(error.to_string()))
 }

@@ -11,7 +11,7 @@ use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
 
 use self::services::ServiceMetrics;
-use crate::api::Parts;
+use crate::api::Components;
 use crate::long_work;
 
 mod process;
@@ -24,18 +24,18 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// The sources of the metrics.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
-    pub(crate) parts: Parts,
+    pub(crate) components: Components,
     pub(crate) dropped_log_lines: Arc<AtomicU64>,
 }
 
 /// Serves `/metrics`. It asks no other replica, so it also responds at once when they hang.
 pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> impl IntoResponse {
     let mut registry = Registry::default();
-    process::register(&mut registry, metrics.parts.cluster.started.elapsed());
+    process::register(&mut registry, metrics.components.cluster.started.elapsed());
     let prefixed = registry.sub_registry_with_prefix("trimtab");
     replica::register(prefixed, &metrics).await;
-    if let Some(status) = metrics.parts.monitor.last_status() {
-        prefixed.register_collector(Box::new(ServiceMetrics::new(metrics.parts, status)));
+    if let Some(status) = metrics.components.monitor.last_status() {
+        prefixed.register_collector(Box::new(ServiceMetrics::new(metrics.components, status)));
     }
 
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());

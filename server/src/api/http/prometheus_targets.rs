@@ -12,7 +12,7 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::http::extract::Query;
 use crate::api::http::metrics::label;
 use crate::convert;
@@ -36,7 +36,7 @@ struct TargetGroup<'a> {
 
 /// After an error Prometheus keeps its targets. So a list that may be incomplete is an error.
 pub(crate) async fn get(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Query(query): Query<TargetsQuery>,
 ) -> Result<Response, HttpError> {
     let only = query
@@ -46,9 +46,9 @@ pub(crate) async fn get(
         .transpose()
         .map_err(from_invalid)?;
 
-    parts.cluster.require_serving()?;
-    parts.cluster.require_settled()?;
-    if parts.cluster.possibly_stale() {
+    components.cluster.require_serving()?;
+    components.cluster.require_settled()?;
+    if components.cluster.possibly_stale() {
         let message = "this replica has no leader, so its list may be old; use another replica";
         return Err(Status::unavailable(message).into());
     }
@@ -60,7 +60,7 @@ pub(crate) async fn get(
         };
         Json(Targets(services)).into_response()
     };
-    Ok(parts
+    Ok(components
         .cluster
         .raft
         .read(respond)
@@ -97,7 +97,7 @@ fn labels(service: &Service, instance: &Instance) -> BTreeMap<String, String> {
     .map(|(name, value)| (format!("__meta_trimtab_{name}"), value));
 
     let metadata = instance.metadata.into_iter().map(|(key, value)| {
-        let key = key.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        let key = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         (format!("__meta_trimtab_metadata_{key}"), value)
     });
     fields.into_iter().chain(metadata).collect()

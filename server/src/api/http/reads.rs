@@ -19,7 +19,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::name::ServiceName;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::http::extract::{Empty, Query, Service};
 use crate::auth::access::{Access, allows};
 use crate::auth::client_connection::ClientConnection;
@@ -33,9 +33,9 @@ use crate::{convert, long_work};
 const WAIT_MS_MAX: u64 = 3_600_000;
 
 /// A response with more services or instances takes milliseconds to encode.
-const LONG_FROM: usize = 200;
+const LARGE_RESPONSE_THRESHOLD: usize = 200;
 
-pub(super) type Answer<T> = Result<Json<T>, HttpError>;
+pub(super) type JsonResult<T> = Result<Json<T>, HttpError>;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -74,46 +74,49 @@ pub(crate) struct AcksQuery {
 }
 
 pub(crate) async fn session(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     State(settings): State<Arc<ConsoleSettings>>,
     _: Query<Empty>,
     extensions: Extensions,
-) -> Answer<Session> {
+) -> JsonResult<Session> {
     let client = ClientConnection::from_extensions(&extensions)?;
     let services = client.deployed_services().unwrap_or_default();
     Ok(Json(Session {
         cluster_name: settings.cluster_name.clone(),
         links: settings.links.clone(),
-        identity: client.proven()?.to_string(),
+        identity: client.authenticated_identity()?.to_string(),
         can_write: allows(&client.subject, Access::Deploy, client.is_expired()),
         services: services.iter().map(ToString::to_string).collect(),
-        replica_id: parts.cluster.id,
+        replica_id: components.cluster.id,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         at: Some(convert::timestamp(wall_clock::now_ms())),
     }))
 }
 
 pub(crate) async fn map(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Query(query): Query<MapQuery>,
-) -> Answer<trimtab_proto::screens::v1alpha1::ServiceMap> {
+) -> JsonResult<trimtab_proto::screens::v1alpha1::ServiceMap> {
     let center = query
         .service
         .map(|name| ServiceName::parse(&name))
         .transpose()
         .map_err(crate::errors::from_invalid)?;
     if let Some(center) = &center {
-        require_service(&parts, center)?;
+        require_service(&components, center)?;
     }
-    Ok(Json(parts.monitor.service_map(center.as_ref()).await?))
+    Ok(Json(components.monitor.service_map(center.as_ref()).await?))
 }
 
-pub(crate) async fn cluster(State(parts): State<Parts>, _: Query<Empty>) -> Json<StatusResponse> {
-    Json(parts.monitor.cluster_status().await)
+pub(crate) async fn cluster(
+    State(components): State<Components>,
+    _: Query<Empty>,
+) -> Json<StatusResponse> {
+    Json(components.monitor.cluster_status().await)
 }
 
 pub(crate) async fn services(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Query(query): Query<ServicesQuery>,
 ) -> Result<Response, HttpError> {
     let selection = Selection {
@@ -124,9 +127,12 @@ pub(crate) async fn services(
         limit: page_size(query.limit, SERVICES_PER_PAGE_MAX, SERVICES_PER_PAGE_MAX)?,
         all: query.all,
     };
-    let status = parts.monitor.new_status().await?;
+    let status = components.monitor.fresh_status().await?;
     let respond = || Json(status.page(&selection)).into_response();
-    Ok(long_work::run(status.services.len() > LONG_FROM, respond))
+    Ok(long_work::run(
+        status.services.len() > LARGE_RESPONSE_THRESHOLD,
+        respond,
+    ))
 }
 
 pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<usize, HttpError> {
@@ -139,48 +145,56 @@ pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<us
 }
 
 pub(crate) async fn service(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     _: Query<Empty>,
 ) -> Result<Response, HttpError> {
     let service = service.to_string();
-    let described = parts.monitor.describe(DescribeRequest { service }).await?;
-    let is_long = described.instances.len() > LONG_FROM;
-    Ok(long_work::run(is_long, || Json(described).into_response()))
+    let description = components
+        .monitor
+        .describe(DescribeRequest { service })
+        .await?;
+    let is_long = description.instances.len() > LARGE_RESPONSE_THRESHOLD;
+    Ok(long_work::run(is_long, || {
+        Json(description).into_response()
+    }))
 }
 
 pub(crate) async fn instances(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     _: Query<Empty>,
 ) -> Result<Response, HttpError> {
     let service = service.to_string();
-    let described = parts.monitor.describe(DescribeRequest { service }).await?;
+    let description = components
+        .monitor
+        .describe(DescribeRequest { service })
+        .await?;
     let list = InstanceList {
-        instances: described.instances,
-        drained: described.drained,
-        possibly_stale: described.possibly_stale,
+        instances: description.instances,
+        drained: description.drained,
+        possibly_stale: description.possibly_stale,
     };
-    let is_long = list.instances.len() > LONG_FROM;
+    let is_long = list.instances.len() > LARGE_RESPONSE_THRESHOLD;
     Ok(long_work::run(is_long, || Json(list).into_response()))
 }
 
 pub(crate) async fn callers(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     _: Query<Empty>,
-) -> Answer<CallerList> {
-    Ok(Json(parts.monitor.list_callers(&service).await?))
+) -> JsonResult<CallerList> {
+    Ok(Json(components.monitor.list_callers(&service).await?))
 }
 
 pub(crate) async fn history(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     Query(HistoryQuery { limit }): Query<HistoryQuery>,
-) -> Answer<HistoryResponse> {
+) -> JsonResult<HistoryResponse> {
     let service = service.to_string();
     Ok(Json(
-        parts
+        components
             .monitor
             .history(HistoryRequest { service, limit })
             .await?,
@@ -188,10 +202,10 @@ pub(crate) async fn history(
 }
 
 pub(crate) async fn load(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     Query(query): Query<LoadQuery>,
-) -> Answer<LoadHistory> {
+) -> JsonResult<LoadHistory> {
     let after = match query.after {
         Some(after) => humantime::parse_rfc3339(&after).map_err(|_| {
             HttpError::invalid(format!(
@@ -204,27 +218,27 @@ pub(crate) async fn load(
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
 
-    require_service(&parts, &service)?;
+    require_service(&components, &service)?;
     let after_ms = since_epoch.as_millis() as u64;
-    Ok(Json(parts.monitor.load_history(&service, after_ms)))
+    Ok(Json(components.monitor.load_history(&service, after_ms)))
 }
 
 pub(crate) async fn timeline(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     _: Query<Empty>,
-) -> Answer<Timeline> {
-    require_service(&parts, &service)?;
-    Ok(Json(parts.monitor.timeline.for_service(&service)))
+) -> JsonResult<Timeline> {
+    require_service(&components, &service)?;
+    Ok(Json(components.monitor.timeline.for_service(&service)))
 }
 
 /// Without `wait_ms`, returns the acks as they are. With it, fails unless they become complete.
 pub(crate) async fn acks(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     Query(query): Query<AcksQuery>,
     extensions: Extensions,
-) -> Answer<AcksResponse> {
+) -> JsonResult<AcksResponse> {
     if let Some(wait_ms) = query.wait_ms.filter(|wait_ms| *wait_ms > WAIT_MS_MAX) {
         let message = format!("wait_ms {wait_ms} must be at most {WAIT_MS_MAX}");
         return Err(HttpError::invalid(message));
@@ -235,16 +249,16 @@ pub(crate) async fn acks(
 
     if query.revision.is_none() {
         // The change may have been sent to another replica.
-        parts.monitor.get_revision().await?;
+        components.monitor.get_revision().await?;
     }
-    parts.cluster.require_caught_up()?;
-    let view = parts.callers.applied_view(&service)?;
+    components.cluster.require_caught_up()?;
+    let view = components.callers.applied_view(&service)?;
     let revision = query.revision.unwrap_or(view.route_revision.0);
 
     let services = vec![service.to_string()];
     let request = AcksRequest { services, revision };
-    let mut answers = pin!(
-        parts
+    let mut responses = pin!(
+        components
             .monitor
             .acks(request, Quota::ack_collections(&extensions))?
     );
@@ -254,11 +268,11 @@ pub(crate) async fn acks(
         ))
     };
 
-    let mut acks = answers.next().await.unwrap_or_else(ended)?;
+    let mut acks = responses.next().await.unwrap_or_else(ended)?;
     while !acks.complete
         && let Some(deadline) = deadline
     {
-        let next = timeout_at(deadline, answers.next()).await;
+        let next = timeout_at(deadline, responses.next()).await;
         acks = next
             .map_err(|_| incomplete(&acks, revision))?
             .unwrap_or_else(ended)?;
@@ -275,11 +289,11 @@ fn incomplete(acks: &AcksResponse, revision: u64) -> Status {
 }
 
 /// A mistyped name must not look like a service without calls.
-fn require_service(parts: &Parts, service: &ServiceName) -> Result<(), Status> {
-    parts.cluster.require_caught_up()?;
-    let registry = parts.cluster.raft.registry();
+fn require_service(components: &Components, service: &ServiceName) -> Result<(), Status> {
+    components.cluster.require_caught_up()?;
+    let registry = components.cluster.raft.registry();
     if registry.service(service).is_none() {
-        return Err(parts.cluster.unknown_service(service));
+        return Err(components.cluster.unknown_service(service));
     }
     Ok(())
 }

@@ -13,9 +13,9 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::name::GroupName;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::http::extract::{Change, Empty, Query, Service};
-use crate::api::http::reads::Answer;
+use crate::api::http::reads::JsonResult;
 use crate::errors::from_invalid;
 
 #[derive(Default, Deserialize)]
@@ -38,14 +38,14 @@ pub(crate) struct Start {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Steer {
+pub(crate) struct Pause {
     expected_id: u64,
     group: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Checked {
+pub(crate) struct Preconditions {
     expected_id: u64,
     group: Option<String>,
     checked_step: Option<u32>,
@@ -60,11 +60,11 @@ pub(crate) struct Promote {
 }
 
 pub(crate) async fn list(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Query(ListQuery { service }): Query<ListQuery>,
-) -> Answer<ListRolloutsResponse> {
+) -> JsonResult<ListRolloutsResponse> {
     Ok(Json(
-        parts
+        components
             .monitor
             .list_rollouts(ListRolloutsRequest { service })
             .await?,
@@ -72,20 +72,23 @@ pub(crate) async fn list(
 }
 
 pub(crate) async fn get(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     Service(service): Service,
     _: Query<Empty>,
-) -> Answer<GetRolloutResponse> {
+) -> JsonResult<GetRolloutResponse> {
     let key = Some(Key::Service(service.to_string()));
     Ok(Json(
-        parts.monitor.get_rollout(GetRolloutRequest { key }).await?,
+        components
+            .monitor
+            .get_rollout(GetRolloutRequest { key })
+            .await?,
     ))
 }
 
 pub(crate) async fn start(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Start>,
-) -> Answer<StartRolloutResponse> {
+) -> JsonResult<StartRolloutResponse> {
     let Start {
         group,
         with,
@@ -102,7 +105,7 @@ pub(crate) async fn start(
         options: change.options,
     };
     Ok(Json(
-        parts
+        components
             .operations
             .start_rollout(change.client, request)
             .await?,
@@ -110,34 +113,36 @@ pub(crate) async fn start(
 }
 
 pub(crate) async fn pause(
-    State(parts): State<Parts>,
-    change: Change<Steer>,
-) -> Answer<UpdateRolloutResponse> {
-    steer(&parts, RolloutAction::Pause, change, |body| Checked {
-        expected_id: body.expected_id,
-        group: body.group,
-        checked_step: None,
+    State(components): State<Components>,
+    change: Change<Pause>,
+) -> JsonResult<UpdateRolloutResponse> {
+    update(&components, RolloutAction::Pause, change, |body| {
+        Preconditions {
+            expected_id: body.expected_id,
+            group: body.group,
+            checked_step: None,
+        }
     })
     .await
 }
 
 pub(crate) async fn resume(
-    State(parts): State<Parts>,
-    change: Change<Checked>,
-) -> Answer<UpdateRolloutResponse> {
-    steer(&parts, RolloutAction::Resume, change, |body| body).await
+    State(components): State<Components>,
+    change: Change<Preconditions>,
+) -> JsonResult<UpdateRolloutResponse> {
+    update(&components, RolloutAction::Resume, change, |body| body).await
 }
 
 pub(crate) async fn promote(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     change: Change<Promote>,
-) -> Answer<UpdateRolloutResponse> {
+) -> JsonResult<UpdateRolloutResponse> {
     let action = if change.body.all {
         RolloutAction::PromoteAll
     } else {
         RolloutAction::Promote
     };
-    steer(&parts, action, change, |body| Checked {
+    update(&components, action, change, |body| Preconditions {
         expected_id: body.expected_id,
         group: body.group,
         checked_step: None,
@@ -146,19 +151,19 @@ pub(crate) async fn promote(
 }
 
 pub(crate) async fn abort(
-    State(parts): State<Parts>,
-    change: Change<Checked>,
-) -> Answer<UpdateRolloutResponse> {
-    steer(&parts, RolloutAction::Abort, change, |body| body).await
+    State(components): State<Components>,
+    change: Change<Preconditions>,
+) -> JsonResult<UpdateRolloutResponse> {
+    update(&components, RolloutAction::Abort, change, |body| body).await
 }
 
-async fn steer<T>(
-    parts: &Parts,
+async fn update<T>(
+    components: &Components,
     action: RolloutAction,
     change: Change<T>,
-    conditions: fn(T) -> Checked,
-) -> Answer<UpdateRolloutResponse> {
-    let Checked {
+    conditions: fn(T) -> Preconditions,
+) -> JsonResult<UpdateRolloutResponse> {
+    let Preconditions {
         expected_id,
         group,
         checked_step,
@@ -180,7 +185,7 @@ async fn steer<T>(
         check_output: None,
     };
     Ok(Json(
-        parts
+        components
             .operations
             .update_rollout(change.client, request)
             .await?,

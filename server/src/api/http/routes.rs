@@ -15,7 +15,7 @@ use http::header::{
 use tonic::Status;
 use trimtab_proto::STALE_HEADER;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::http::events::Feeds;
 use crate::api::http::metrics::{self, Metrics};
 use crate::api::http::{same_origin, server};
@@ -29,7 +29,7 @@ const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 
 
 #[derive(Clone)]
 pub(crate) struct ApiState {
-    parts: Parts,
+    components: Components,
     feeds: Arc<Feeds>,
     console: Arc<ConsoleSettings>,
 }
@@ -42,23 +42,27 @@ pub(crate) async fn openapi() -> impl IntoResponse {
 }
 
 /// The API and the console. Both the main port and the HTTP port serve them.
-pub(crate) fn api(routes: Router<ApiState>, parts: Parts, console: ConsoleSettings) -> Router {
+pub(crate) fn api(
+    routes: Router<ApiState>,
+    components: Components,
+    console: ConsoleSettings,
+) -> Router {
     routes
-        .route_layer(from_fn_with_state(parts.clone(), guard))
+        .route_layer(from_fn_with_state(components.clone(), guard))
         .with_state(ApiState {
-            feeds: Arc::new(Feeds::new(parts.clone())),
-            parts,
+            feeds: Arc::new(Feeds::new(components.clone())),
+            components,
             console: Arc::new(console),
         })
 }
 
 /// The HTTP routes of the main port. It refers clients to the HTTP port for these `paths`.
 pub(crate) fn main_port(api: Router, paths: impl Iterator<Item = &'static str>) -> Router {
-    let elsewhere = async || {
+    let wrong_port = async || {
         let message = "only the port of `trimtab serve --http` has this path";
         HttpError::from(Status::not_found(message))
     };
-    paths.fold(api, |routes, path| routes.route(path, get(elsewhere)))
+    paths.fold(api, |routes, path| routes.route(path, get(wrong_port)))
 }
 
 /// All routes of the HTTP port but `/livez`. `hosts` are the names that browsers may use.
@@ -67,7 +71,7 @@ pub(crate) fn http_port(api: Router, metrics: Metrics, hosts: Vec<String>) -> Ro
     api.route_layer(from_fn_with_state(Arc::<[String]>::from(hosts), check_host))
         .route(
             "/readyz",
-            get(server::readiness).with_state(metrics.parts.clone()),
+            get(server::readiness).with_state(metrics.components.clone()),
         )
         .route("/metrics", get(metrics::get).with_state(metrics))
 }
@@ -87,13 +91,13 @@ async fn check_host(
 
 /// Checks the origin of a request, and adds the headers that all responses have.
 async fn guard(
-    State(parts): State<Parts>,
+    State(components): State<Components>,
     request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
     same_origin::check_origin(&request).map_err(Status::permission_denied)?;
 
-    let possibly_stale = parts.cluster.possibly_stale();
+    let possibly_stale = components.cluster.possibly_stale();
     let mut response = next.run(request).await;
 
     let headers = response.headers_mut();
@@ -113,9 +117,9 @@ async fn guard(
     Ok(response)
 }
 
-impl FromRef<ApiState> for Parts {
-    fn from_ref(state: &ApiState) -> Parts {
-        state.parts.clone()
+impl FromRef<ApiState> for Components {
+    fn from_ref(state: &ApiState) -> Components {
+        state.components.clone()
     }
 }
 

@@ -19,15 +19,15 @@ use tonic::service::Routes;
 use tower::ServiceExt as _;
 use tracing::info;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::net::admission::http_error::HttpError;
 use crate::net::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
-use crate::tasks::joined;
+use crate::tasks::propagate_panic;
 
 /// A stopping replica waits for open requests at most this time.
-const STOP_WITHIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The port is closed when this is dropped.
 #[derive(Debug)]
@@ -77,9 +77,9 @@ impl HttpServer {
     pub(crate) async fn serve(mut self, routes: Router) {
         self.routes.get_or_init(|| routes);
         if let Some(result) = self.stop.run_until_cancelled(&mut self.task).await {
-            joined(result);
+            propagate_panic(result);
         } else {
-            let _ = timeout(STOP_WITHIN, self.task).await;
+            let _ = timeout(SHUTDOWN_TIMEOUT, self.task).await;
         }
     }
 }
@@ -98,7 +98,9 @@ async fn forward(
 }
 
 /// `/readyz`. It does not need a quorum, because reads continue without one.
-pub(super) async fn readiness(State(parts): State<Parts>) -> Result<&'static str, HttpError> {
-    parts.cluster.require_ready()?;
+pub(super) async fn readiness(
+    State(components): State<Components>,
+) -> Result<&'static str, HttpError> {
+    components.cluster.require_ready()?;
     Ok("ok\n")
 }

@@ -28,7 +28,7 @@ impl ClientConnection {
             .unwrap_or_default()
             .split(',')
             .collect();
-        let role = roles.role_of_user(name, &groups);
+        let role = roles.user_role(name, &groups);
 
         let identity = format!("user/{name} via {}", proxy.identity);
         Some(ClientConnection {
@@ -36,10 +36,10 @@ impl ClientConnection {
                 identity: identity.as_str().into(),
                 ..*proxy
             }),
-            subject: role.map_or(Subject::Stranger, Subject::Role),
+            subject: role.map_or(Subject::Unmapped, Subject::Role),
             is_user: true,
             audit: self.audit.clone(),
-            leaving: self.leaving.clone(),
+            shutdown: self.shutdown.clone(),
             ..ClientConnection::plaintext(self.address)
         })
     }

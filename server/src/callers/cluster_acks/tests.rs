@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::callers::connected::ConnectedCallers;
-use crate::callers::wait_after_loss::CLIENTS_RETURN_WITHIN;
+use crate::callers::wait_after_loss::CLIENT_RECONNECT_WINDOW;
 
 fn catalog() -> ServiceName {
     ServiceName::parse("catalog").expect("valid")
@@ -55,7 +55,7 @@ fn process_without_the_secret_of_a_caller_cannot_acknowledge_for_it() {
         let stream = callers.connect_client("w1".to_owned(), secret, "web".to_owned());
         callers.subscribe(stream, catalog());
         callers.confirm(stream, &catalog(), revision);
-        let acks = callers.confirmations(Duration::ZERO, &catalog());
+        let acks = callers.service_acks(Duration::ZERO, &catalog());
         acks.into_iter().for_each(|ack| cluster.add_ack(ack));
     }
     let acks = cluster.acks(&[catalog()], 9);
@@ -92,42 +92,42 @@ fn group_is_not_idle_while_a_caller_has_reported_nothing_yet() {
 #[test]
 fn callers_of_a_replica_unknown_here_are_waited_for() {
     let mut cluster = ClusterAcks::default();
-    let answer = AcksResponse {
+    let response = AcksResponse {
         members: vec![3],
         ..AcksResponse::default()
     };
-    cluster.add_answer(2, answer);
+    cluster.add_response(2, response);
     let acks = cluster.acks(&[catalog()], 9);
     assert!(acks.reasons_to_wait[0].contains("replica 3 was just added"));
-    cluster.add_answer(3, AcksResponse::default());
+    cluster.add_response(3, AcksResponse::default());
     assert!(cluster.acks(&[catalog()], 9).complete());
 }
 
 #[test]
 fn replica_that_does_not_answer_is_a_reason_to_wait_at_first_and_a_warning_later() {
-    for (age, is_complete) in [(Duration::ZERO, false), (CLIENTS_RETURN_WITHIN, true)] {
+    for (age, is_complete) in [(Duration::ZERO, false), (CLIENT_RECONNECT_WINDOW, true)] {
         let mut cluster = ClusterAcks::default();
         cluster.add_outage(outage(3, age));
         let acks = cluster.acks(&[catalog()], 9);
         assert_eq!(acks.complete(), is_complete);
-        let said: Vec<String> = acks
+        let reported: Vec<String> = acks
             .warnings()
             .chain(acks.reasons_to_wait.clone())
             .collect();
-        assert_eq!(said.len(), 1);
-        assert!(said[0].starts_with("replica 3 does not answer"));
+        assert_eq!(reported.len(), 1);
+        assert!(reported[0].starts_with("replica 3 does not answer"));
     }
 }
 
 #[test]
 fn outage_that_only_another_replica_sees_is_no_reason_to_wait() {
     let mut cluster = ClusterAcks::default();
-    let answer = AcksResponse {
+    let response = AcksResponse {
         losses: vec![(&outage(3, Duration::ZERO)).into()],
         ..AcksResponse::default()
     };
-    cluster.add_answer(2, answer);
+    cluster.add_response(2, response);
     assert!(!cluster.acks(&[catalog()], 9).complete());
-    cluster.add_answer(3, AcksResponse::default());
+    cluster.add_response(3, AcksResponse::default());
     assert!(cluster.acks(&[catalog()], 9).complete());
 }

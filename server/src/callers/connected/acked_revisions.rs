@@ -20,7 +20,7 @@ pub struct CallerCount {
 
 impl CallerCount {
     /// Records a caller that is behind. One that has confirmed nothing is only new.
-    pub(crate) fn add_behind(&mut self, confirms_within_seconds: u32, confirmed: u64) {
+    pub(crate) fn add_lagging(&mut self, confirms_within_seconds: u32, confirmed: u64) {
         if confirmed > 0 {
             let lowest = self
                 .lowest_behind
@@ -52,12 +52,12 @@ impl AckedRevisions {
     /// Number of callers, and of those that confirmed `revision`.
     pub(crate) fn count(&self, service: &ServiceName, revision: u64) -> CallerCount {
         let callers = self.0.get(service).map_or(0, BTreeSet::len);
-        let behind = self
+        let lagging = self
             .callers(service)
             .take_while(|(acked, _)| *acked < revision);
         CallerCount {
             callers,
-            confirmed: callers - behind.count(),
+            confirmed: callers - lagging.count(),
             ..CallerCount::default()
         }
     }

@@ -47,14 +47,14 @@ impl ConnectedCallers {
             let key = (group.0.clone(), connection);
             if requests > 0 {
                 caller.in_flight.insert(group, requests);
-                table.calling.insert(key);
+                table.with_in_flight.insert(key);
             } else if caller.in_flight.remove(&group).is_some()
                 && !caller
                     .in_flight
                     .keys()
                     .any(|(service, _)| *service == key.0)
             {
-                table.calling.remove(&key);
+                table.with_in_flight.remove(&key);
             }
         }
         sparse_map::shrink(&mut caller.in_flight);
@@ -66,9 +66,9 @@ impl ConnectedCallers {
         if let Some(reporter) = table.reporters.get_mut(&connection) {
             let caller = |(service, _): &(ServiceName, GroupName)| (service.clone(), connection);
             for before in reporter.in_flight.keys().map(caller) {
-                table.calling.remove(&before);
+                table.with_in_flight.remove(&before);
             }
-            table.calling.extend(requests.keys().map(caller));
+            table.with_in_flight.extend(requests.keys().map(caller));
             reporter.in_flight = requests;
         }
     }
@@ -91,19 +91,19 @@ impl ConnectedCallers {
     }
 
     /// Calls in flight to the groups of a service, by caller. A caller whose stream broke counts
-    /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice. Beyond `NAMED_MAX`
+    /// for [`RECONNECT_GRACE`](super::RECONNECT_GRACE), so an id may occur twice. Beyond `NAMED_MAX`
     /// entries, each group has one entry without an id for all other callers.
     pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<RequestsInFlight> {
         let mut table = self.lock();
-        table.forget_broken(now);
+        table.prune_broken(now);
 
         let first = (service.clone(), ConnectionId::default());
         let callers = table
-            .calling
+            .with_in_flight
             .range(first..)
             .take_while(|(called_service, _)| called_service == service);
 
-        let mut named = Vec::new();
+        let mut entries = Vec::new();
         let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
         let entry = |id: &str, name: &str, group: &GroupName, requests| RequestsInFlight {
             caller_id: id.to_owned(),
@@ -117,8 +117,8 @@ impl ConnectedCallers {
             for ((_, group), requests) in
                 groups.filter(|((called_service, _), _)| called_service == service)
             {
-                if named.len() < NAMED_MAX {
-                    named.push(entry(&caller.id, &caller.name, group, *requests));
+                if entries.len() < NAMED_MAX {
+                    entries.push(entry(&caller.id, &caller.name, group, *requests));
                 } else {
                     let sum = others.entry(group).or_default();
                     *sum = sum.saturating_add(*requests);
@@ -128,20 +128,20 @@ impl ConnectedCallers {
 
         for (group, (requests, at)) in table.long_requests.get(service).into_iter().flatten() {
             if now < *at + LONG_REQUESTS_TTL {
-                named.push(entry(LONG_REQUESTS_ID, "an Envoy", group, *requests));
+                entries.push(entry(LONG_REQUESTS_ID, "an Envoy", group, *requests));
             }
         }
         for (group, requests) in others {
-            named.push(entry("", "other callers", group, requests));
+            entries.push(entry("", "other callers", group, requests));
         }
-        named
+        entries
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::callers::connected::BACK_WITHIN;
+    use crate::callers::connected::RECONNECT_GRACE;
 
     #[test]
     fn calls_in_flight_of_broken_stream_count_until_caller_must_be_back() {
@@ -168,9 +168,9 @@ mod tests {
         assert_eq!(requests(Duration::ZERO), [(text("w1"), 3)]);
 
         let broke = Duration::from_secs(10);
-        callers.broke(broke, client, None);
+        callers.mark_broken(broke, client, None);
         assert_eq!(requests(broke), [(text("w1"), 3)]);
-        assert_eq!(requests(broke + BACK_WITHIN), []);
+        assert_eq!(requests(broke + RECONNECT_GRACE), []);
     }
 
     #[test]

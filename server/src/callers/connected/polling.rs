@@ -32,7 +32,7 @@ pub struct PolledAck<'a> {
     /// The caller uses no route that is older than this revision.
     pub revision: u64,
     /// Why it takes no updates. `None` if it does.
-    pub refusal: Option<&'static str>,
+    pub nack_message: Option<&'static str>,
 }
 
 impl ConnectedCallers {
@@ -53,7 +53,7 @@ impl ConnectedCallers {
 
     /// The most seconds within which a caller that polls confirms a change. `None` if no adapter
     /// has such callers.
-    pub fn polls_confirm_within_seconds(&self) -> Option<u32> {
+    pub fn polling_ack_window_seconds(&self) -> Option<u32> {
         let adapters = self.polling.read();
         let profiles = adapters.iter().filter_map(|callers| callers.kind().profile);
         profiles
@@ -71,11 +71,11 @@ impl ConnectedCallers {
             let profile = callers.kind().profile.unwrap_or_default();
             callers.for_each(service, &mut |caller| {
                 count.callers += 1;
-                count.rejecting += usize::from(caller.refusal.is_some());
+                count.rejecting += usize::from(caller.nack_message.is_some());
                 if caller.revision >= revision {
                     count.confirmed += 1;
                 } else {
-                    count.add_behind(profile.confirms_within_seconds, caller.revision);
+                    count.add_lagging(profile.confirms_within_seconds, caller.revision);
                 }
             });
         }
@@ -94,7 +94,7 @@ impl ConnectedCallers {
                     profile: kind.profile,
                     service: service.to_string(),
                     revision: caller.revision,
-                    nack_message: caller.refusal.unwrap_or_default().to_owned(),
+                    nack_message: caller.nack_message.unwrap_or_default().to_owned(),
                     ..CallerAck::default()
                 });
             });

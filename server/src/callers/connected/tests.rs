@@ -21,14 +21,14 @@ fn caller_stats_once_after_reconnects_and_its_revision_never_decreases() {
     let new = callers.connect("w1".to_owned(), "web".to_owned(), CallerKind::client());
     callers.subscribe(new, catalog.clone());
 
-    let seen = callers.confirmations(at(0), &catalog);
+    let seen = callers.service_acks(at(0), &catalog);
     assert_eq!(seen.len(), 1);
     assert_eq!(seen[0].revision, 7);
 
     callers.disconnect(old);
-    assert_eq!(callers.confirmations(at(0), &catalog)[0].revision, 0);
+    assert_eq!(callers.service_acks(at(0), &catalog)[0].revision, 0);
     callers.unsubscribe(new, &catalog);
-    assert!(callers.confirmations(at(0), &catalog).is_empty());
+    assert!(callers.service_acks(at(0), &catalog).is_empty());
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn caller_with_broken_stream_counts_for_three_seconds() {
     let callers = ConnectedCallers::default();
     let catalog = service("catalog");
     let known = |now| {
-        let all = callers.confirmations(now, &catalog).into_iter();
+        let all = callers.service_acks(now, &catalog).into_iter();
         all.map(|caller| (caller.caller_id, caller.revision))
             .collect::<Vec<_>>()
     };
@@ -45,17 +45,17 @@ fn caller_with_broken_stream_counts_for_three_seconds() {
         callers.subscribe(connection, catalog.clone());
         callers.confirm(connection, &catalog, confirmed);
         match id {
-            "w1" => callers.broke(at(10), connection, None),
+            "w1" => callers.mark_broken(at(10), connection, None),
             _ => callers.disconnect(connection),
         }
     }
     assert_eq!(callers.count(), 0);
     assert_eq!(known(at(10)), [("w1".to_owned(), 7)]);
     assert_eq!(
-        known(at(10) + BACK_WITHIN - Duration::from_millis(1)).len(),
+        known(at(10) + RECONNECT_GRACE - Duration::from_millis(1)).len(),
         1
     );
-    assert_eq!(known(at(10) + BACK_WITHIN), []);
+    assert_eq!(known(at(10) + RECONNECT_GRACE), []);
 }
 
 #[test]
@@ -64,9 +64,9 @@ fn caller_that_leaves_a_replica_without_a_leader_counts_for_8_seconds() {
     let catalog = ServiceName::parse("catalog").unwrap();
     let connection = callers.connect("w".to_owned(), "web".to_owned(), CallerKind::client());
     callers.subscribe(connection, catalog.clone());
-    callers.expect_search(at(10));
-    callers.broke(at(10), connection, None);
-    let known = [17, 18].map(|second| callers.confirmations(at(second), &catalog).len());
+    callers.expect_reconnects(at(10));
+    callers.mark_broken(at(10), connection, None);
+    let known = [17, 18].map(|second| callers.service_acks(at(second), &catalog).len());
     assert_eq!(known, [1, 0]);
 }
 
@@ -80,27 +80,27 @@ fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
         ..CallerKind::client()
     };
     let connection = callers.connect("w1".to_owned(), "web".to_owned(), kind);
-    let known = || callers.confirmations(at(0), &catalog).pop();
-    callers.refuse(connection, &catalog, "not followed".to_owned());
+    let known = || callers.service_acks(at(0), &catalog).pop();
+    callers.record_nack(connection, &catalog, "not followed".to_owned());
     callers.subscribe(connection, catalog.clone());
     assert_eq!(
         known().map(|caller| caller.nack_message),
         Some(String::new())
     );
     callers.confirm(connection, &catalog, 7);
-    callers.refuse(connection, &catalog, "no such policy".to_owned());
-    let refused = known().expect("followed");
-    assert_eq!(refused.nack_message, "no such policy");
+    callers.record_nack(connection, &catalog, "no such policy".to_owned());
+    let rejected = known().expect("followed");
+    assert_eq!(rejected.nack_message, "no such policy");
     assert_eq!(
-        (refused.revision, refused.kind.as_str()),
+        (rejected.revision, rejected.kind.as_str()),
         (7, "gRPC Go 1.80")
     );
     let caller_stats = callers.caller_stats();
     assert_eq!(
         (
             caller_stats.by_protocol["xds"],
-            caller_stats.refusing,
-            caller_stats.refusals
+            caller_stats.nacking,
+            caller_stats.nacks
         ),
         (1, 1, 1)
     );
@@ -120,13 +120,13 @@ fn callers_that_are_furthest_behind_are_named() {
         let revision = if number == 1_200 { 7 } else { 9 };
         callers.confirm(caller, &catalog, revision);
     }
-    let acks = callers.confirmations(at(0), &catalog);
+    let acks = callers.service_acks(at(0), &catalog);
     let named = acks.iter().filter(|ack| !ack.caller_id.is_empty());
     assert_eq!(named.clone().count(), NAMED_MAX);
-    let behind = named
+    let lagging = named
         .filter(|ack| ack.revision == 7)
         .map(|ack| &*ack.caller_id);
-    assert_eq!(behind.collect::<Vec<_>>(), ["w1200"]);
+    assert_eq!(lagging.collect::<Vec<_>>(), ["w1200"]);
     let keys: BTreeSet<u64> = (acks.iter())
         .map(|ack| process_key(&ack.caller_id, ack.secret))
         .collect();
@@ -139,7 +139,7 @@ fn ack_without_subscription_is_ignored() {
     let callers = ConnectedCallers::default();
     let connection = callers.connect("w1".to_owned(), "web".to_owned(), CallerKind::client());
     callers.confirm(connection, &service("cart"), 7);
-    assert!(callers.confirmations(at(0), &service("cart")).is_empty());
+    assert!(callers.service_acks(at(0), &service("cart")).is_empty());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn identity_with_too_many_broken_streams_hides_only_its_own_callers() {
         for name in services {
             callers.subscribe(connection, service(&name));
         }
-        callers.broke(now, connection, Some(&identity.into()));
+        callers.mark_broken(now, connection, Some(&identity.into()));
     };
     let callers = |now| callers.count_of(now, &service("catalog"), 0).callers;
     let many = (0..BROKEN_MAX).map(|number| format!("s{number}"));

@@ -5,7 +5,7 @@ use trimtab_registry::name::ServiceName;
 use super::*;
 use crate::callers::cluster_acks::{Acks, ClusterAcks};
 use crate::callers::counts::Origin;
-use crate::callers::wait_after_loss::Returned;
+use crate::callers::wait_after_loss::ReconnectCheck;
 
 fn catalog() -> ServiceName {
     ServiceName::parse("catalog").expect("valid")
@@ -26,37 +26,42 @@ fn counts(clients: u32, xds: u32) -> CallerCounts {
     counts
 }
 
-fn running(run: u64, clients: u32, xds: u32) -> Answer {
+fn running(run: u64, clients: u32, xds: u32) -> PollResult {
     let counts = counts(clients, xds);
-    Answer::Running { run, counts }
+    PollResult::Running { run, counts }
 }
 
 /// A poll with these answers of replica 1 and 2. Only replica 1 is in the quorum.
-fn poll(lost: &mut LostCallers, now: u64, own: Answer, other: Answer) {
-    lost.update(at(now), [(1, own), (2, other)].into(), &[1].into());
+fn poll(lost: &mut LostCallers, now: u64, local: PollResult, other: PollResult) {
+    lost.update(at(now), [(1, local), (2, other)].into(), &[1].into());
 }
 
 /// Replica 1 has one caller of each kind, and replica 2 has two. Then replica 2 gives this answer
 /// at 10 s.
-fn after(answer: Answer) -> LostCallers {
+fn after(result: PollResult) -> LostCallers {
     let mut lost = LostCallers::new(1);
     poll(&mut lost, 9, running(1, 1, 1), running(2, 2, 2));
     assert!(acks(&lost, 9, counts(0, 0)).complete(), "none is lost");
-    poll(&mut lost, 10, running(1, 1, 1), answer);
+    poll(&mut lost, 10, running(1, 1, 1), result);
     lost
 }
 
-fn acks_by(returned: Returned, lost: &LostCallers, now: u64, connected: CallerCounts) -> Acks {
+fn acks_by(
+    reconnect_check: ReconnectCheck,
+    lost: &LostCallers,
+    now: u64,
+    connected: CallerCounts,
+) -> Acks {
     let mut cluster = ClusterAcks::default();
     cluster.connected = connected;
     for loss in lost.losses(at(now)) {
         cluster.add_loss(loss);
     }
-    cluster.acks_by(returned, &[catalog()], 9)
+    cluster.acks_by(reconnect_check, &[catalog()], 9)
 }
 
 fn acks(lost: &LostCallers, now: u64, connected: CallerCounts) -> Acks {
-    acks_by(Returned::ByCount, lost, now, connected)
+    acks_by(ReconnectCheck::ByCount, lost, now, connected)
 }
 
 /// The first second from `now` on at which no caller is missing, if `connected` stays as it is.
@@ -66,8 +71,12 @@ fn complete_at(lost: &LostCallers, now: u64, connected: CallerCounts) -> Option<
 
 #[test]
 fn callers_with_the_client_crate_get_eight_seconds_whatever_their_number() {
-    for answer in [Answer::Stopped, Answer::Silent, running(3, 0, 0)] {
-        let lost = after(answer);
+    for result in [
+        PollResult::Stopped,
+        PollResult::Unresponsive,
+        running(3, 0, 0),
+    ] {
+        let lost = after(result);
         assert_eq!(acks(&lost, 10, counts(1, 3)).absent, 2);
         assert_eq!(complete_at(&lost, 10, counts(1, 3)), Some(18));
         assert_eq!(complete_at(&lost, 10, counts(3, 3)), Some(18));
@@ -76,7 +85,7 @@ fn callers_with_the_client_crate_get_eight_seconds_whatever_their_number() {
 
 #[test]
 fn xds_callers_of_a_stopped_replica_get_150_seconds() {
-    let lost = after(Answer::Stopped);
+    let lost = after(PollResult::Stopped);
     assert_eq!(complete_at(&lost, 10, counts(3, 2)), Some(160));
     let reason_to_wait = "replica 2 has stopped or restarted. Not connected again: 1 × \"shop (gRPC Go 1.80)\". \
                  They may use an older route for at most 132 s more";
@@ -88,9 +97,9 @@ fn xds_callers_of_a_stopped_replica_get_150_seconds() {
 
 #[test]
 fn xds_callers_of_a_hung_replica_are_waited_for_until_grpc_has_left_it() {
-    let mut lost = after(Answer::Silent);
+    let mut lost = after(PollResult::Unresponsive);
     for now in 11..=360 {
-        poll(&mut lost, now, running(1, 3, 1), Answer::Silent);
+        poll(&mut lost, now, running(1, 3, 1), PollResult::Unresponsive);
         let acks = acks(&lost, now, counts(3, 1));
         assert_eq!((acks.complete(), acks.absent), (false, 2), "at {now} s");
         assert!(acks.reasons_to_wait[0].ends_with("kill the process of replica 2"));
@@ -101,10 +110,10 @@ fn xds_callers_of_a_hung_replica_are_waited_for_until_grpc_has_left_it() {
 
 #[test]
 fn kill_of_a_hung_replica_ends_the_long_wait() {
-    let mut lost = after(Answer::Silent);
-    poll(&mut lost, 30, running(1, 3, 1), Answer::Stopped);
+    let mut lost = after(PollResult::Unresponsive);
+    poll(&mut lost, 30, running(1, 3, 1), PollResult::Stopped);
     // Its machine is turned off later.
-    poll(&mut lost, 31, running(1, 3, 1), Answer::Silent);
+    poll(&mut lost, 31, running(1, 3, 1), PollResult::Unresponsive);
     assert!(!acks(&lost, 31, counts(3, 1)).reasons_to_wait[0].contains("kill"));
     assert_eq!(complete_at(&lost, 31, counts(3, 1)), Some(180));
     assert_eq!(complete_at(&lost, 31, counts(3, 3)), Some(38));
@@ -112,23 +121,24 @@ fn kill_of_a_hung_replica_ends_the_long_wait() {
 
 #[test]
 fn removal_of_a_hung_replica_does_not_end_it() {
-    let mut lost = after(Answer::Silent);
+    let mut lost = after(PollResult::Unresponsive);
     lost.update(at(30), [(1, running(1, 3, 1))].into(), &[1].into());
     assert_eq!(complete_at(&lost, 30, counts(3, 1)), Some(430));
 }
 
 #[test]
 fn replica_that_wakes_up_has_lost_nothing() {
-    let mut lost = after(Answer::Silent);
+    let mut lost = after(PollResult::Unresponsive);
     poll(&mut lost, 12, running(1, 1, 1), running(2, 2, 2));
     assert_eq!(lost.losses(at(12)), []);
 }
 
 #[test]
 fn teardown_does_not_take_new_xds_callers_for_lost_ones() {
-    for (answer, end) in [(Answer::Stopped, 160), (Answer::Silent, 430)] {
-        let lost = after(answer);
-        let is_complete = |now| acks_by(Returned::ByTime, &lost, now, counts(3, 3)).complete();
+    for (result, end) in [(PollResult::Stopped, 160), (PollResult::Unresponsive, 430)] {
+        let lost = after(result);
+        let is_complete =
+            |now| acks_by(ReconnectCheck::ByTime, &lost, now, counts(3, 3)).complete();
         assert_eq!((is_complete(end - 1), is_complete(end)), (false, true));
     }
 }
@@ -136,10 +146,10 @@ fn teardown_does_not_take_new_xds_callers_for_lost_ones() {
 #[test]
 fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
     for quorum in [BTreeSet::from([1, 2]), BTreeSet::new()] {
-        let mut lost = after(Answer::Silent);
+        let mut lost = after(PollResult::Unresponsive);
         for now in 11..=1_000 {
-            let answers = [(1, running(1, 1, 1)), (2, Answer::Silent)];
-            lost.update(at(now), answers.into(), &quorum);
+            let results = [(1, running(1, 1, 1)), (2, PollResult::Unresponsive)];
+            lost.update(at(now), results.into(), &quorum);
         }
         assert_eq!(complete_at(&lost, 1_000, counts(3, 3)), Some(1_008));
         assert_eq!(complete_at(&lost, 1_000, counts(3, 1)), Some(1_420));
@@ -148,9 +158,9 @@ fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
 
 #[test]
 fn election_does_not_revive_an_old_loss() {
-    let mut lost = after(Answer::Stopped);
-    let answers = [(1, running(1, 1, 1)), (2, Answer::Stopped)];
-    lost.update(at(500), answers.into(), &BTreeSet::new());
+    let mut lost = after(PollResult::Stopped);
+    let results = [(1, running(1, 1, 1)), (2, PollResult::Stopped)];
+    lost.update(at(500), results.into(), &BTreeSet::new());
     assert_eq!(complete_at(&lost, 500, counts(1, 1)), Some(508));
 }
 
@@ -158,13 +168,13 @@ fn election_does_not_revive_an_old_loss() {
 fn restart_keeps_own_callers_and_those_of_a_hung_replica() {
     let mut before = LostCallers::new(1);
     poll(&mut before, 9, running(1, 1, 1), running(2, 2, 2));
-    let mut lost = LostCallers::after_restart(1, before.to_keep(at(9), &counts(1, 1)));
+    let mut lost = LostCallers::after_restart(1, before.losses_to_persist(at(9), &counts(1, 1)));
     lost.update(at(60), [(1, running(3, 0, 0))].into(), &BTreeSet::new());
     assert_eq!(complete_at(&lost, 60, counts(3, 2)), Some(210));
     assert_eq!(complete_at(&lost, 60, counts(3, 3)), Some(68));
 
-    let kept = after(Answer::Silent).to_keep(at(20), &counts(1, 1));
-    let lost = LostCallers::after_restart(1, kept);
+    let persisted = after(PollResult::Unresponsive).losses_to_persist(at(20), &counts(1, 1));
+    let lost = LostCallers::after_restart(1, persisted);
     assert_eq!(complete_at(&lost, 0, counts(3, 2)), Some(420));
 
     let without_file = LostCallers::after_restart(1, Vec::new());
@@ -176,12 +186,12 @@ fn refused_callers_count_once_however_often_they_retry() {
     let mut lost = LostCallers::new(1);
     poll(&mut lost, 9, running(1, 750, 0), running(2, 750, 0));
     for now in 10..=100 {
-        lost.record_own(at(now), Cause::Shed, &CallerCounts::default());
-        poll(&mut lost, now, running(1, 809, 0), Answer::Stopped);
+        lost.record_local(at(now), Cause::Shed, &CallerCounts::default());
+        poll(&mut lost, now, running(1, 809, 0), PollResult::Stopped);
         assert_eq!(acks(&lost, now, counts(809, 0)).absent, 691, "at {now} s");
     }
     assert_eq!(complete_at(&lost, 100, counts(809, 0)), Some(108));
-    lost.record_own(at(200), Cause::ShedXds, &CallerCounts::default());
+    lost.record_local(at(200), Cause::ShedXds, &CallerCounts::default());
     assert_eq!(complete_at(&lost, 200, counts(1_500, 0)), Some(350));
 }
 
@@ -200,7 +210,7 @@ fn teardown_waits_for_lost_callers_that_poll_only_as_long_as_they_need() {
             expected: expected.clone(),
             ..Loss::default()
         };
-        loss.reason_to_wait(&CallerCounts::default(), Returned::ByTime)
+        loss.reason_to_wait(&CallerCounts::default(), ReconnectCheck::ByTime)
             .is_some()
     };
     assert_eq!([69, 70].map(waits_after), [true, false]);

@@ -10,7 +10,7 @@ use trimtab_proto::v1;
 use trimtab_registry::rejection::Invalid;
 
 use crate::callers::reports::report_limit::REPORT_INTERVAL;
-use crate::callers::reports::totals::Reported;
+use crate::callers::reports::totals::ReportedLoad;
 
 /// A duration that may be absent or, from a faulty sender, negative. Both mean none.
 fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
@@ -37,7 +37,7 @@ pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
 }
 
 /// The load in a report.
-pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
+pub(crate) fn load(reported: &v1::GroupLoad) -> Result<ReportedLoad, Invalid> {
     let latencies = Latencies::from_counts(&reported.latency_buckets).map_err(|too_many| {
         Invalid::new(
             "load_reports.loads.latency_buckets",
@@ -65,7 +65,7 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
         ..Load::default()
     };
 
-    Ok(Reported {
+    Ok(ReportedLoad {
         load: load.with_counts_of(&table),
         table,
         samples: Samples::from_messages(&reported.samples),

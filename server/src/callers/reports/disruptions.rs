@@ -10,17 +10,17 @@ use trimtab_registry::name::ServiceName;
 use crate::callers::reports::report_limit::REPORT_INTERVAL;
 
 /// Time after a change of the route until the window has only newer calls.
-const SETTLED_AFTER: Duration = LOAD_WINDOW.saturating_add(REPORT_INTERVAL);
+const SETTLE_TIME: Duration = LOAD_WINDOW.saturating_add(REPORT_INTERVAL);
 
 /// How long a loss of instances is remembered.
-const LOSS_MEMORY: Duration = Duration::from_secs(600);
+const LOSS_RETENTION: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct Disruptions(Mutex<Events>);
 
 #[derive(Debug, Default)]
 struct Events {
-    /// Routes that changed within [`SETTLED_AFTER`], and when; the oldest first.
+    /// Routes that changed within [`SETTLE_TIME`], and when; the oldest first.
     rerouted: VecDeque<(Duration, ServiceName)>,
     /// Services with a group that has a weight but no ready instance.
     unserved: HashSet<ServiceName>,
@@ -44,7 +44,7 @@ impl Disruptions {
         events.losses.remove(service);
 
         while let Some((at, _)) = events.rerouted.front()
-            && now.saturating_sub(*at) >= SETTLED_AFTER
+            && now.saturating_sub(*at) >= SETTLE_TIME
         {
             events.rerouted.pop_front();
         }
@@ -69,7 +69,7 @@ impl Disruptions {
     /// is the capacity of the group before that.
     pub fn lost(&self, now: Duration, service: &ServiceName, capacity: u64) {
         let losses = &mut self.0.lock().losses;
-        losses.retain(|_, loss| now.saturating_sub(loss.at) < LOSS_MEMORY);
+        losses.retain(|_, loss| now.saturating_sub(loss.at) < LOSS_RETENTION);
 
         let before = losses.get(service).map_or(0, |loss| loss.capacity);
         let capacity = capacity.max(before);
@@ -79,7 +79,7 @@ impl Disruptions {
     /// The last loss of instances, if it was within 10 minutes.
     pub fn loss(&self, now: Duration, service: &ServiceName) -> Option<CapacityLoss> {
         let loss = self.0.lock().losses.get(service).copied();
-        loss.filter(|loss| now.saturating_sub(loss.at) < LOSS_MEMORY)
+        loss.filter(|loss| now.saturating_sub(loss.at) < LOSS_RETENTION)
     }
 
     /// Time until the window has no call from before the last change of the route.
@@ -88,7 +88,7 @@ impl Disruptions {
         let mut newest_first = events.rerouted.iter().rev();
         let last = newest_first.find(|(_, rerouted)| rerouted == service);
         last.map_or(Duration::ZERO, |(at, _)| {
-            SETTLED_AFTER.saturating_sub(now.saturating_sub(*at))
+            SETTLE_TIME.saturating_sub(now.saturating_sub(*at))
         })
     }
 }

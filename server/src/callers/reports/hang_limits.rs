@@ -4,7 +4,7 @@
 //! The group with most answers is the baseline, so a canary cannot set its own limit. The client
 //! crate decides by itself whether a call hangs, with similar rules.
 //!
-//! An Envoy reports a waiting call at each of `WAITS_SECONDS`, and each report can reach another
+//! An Envoy reports a waiting call at each of `LIMITS_SECONDS`, and each report can reach another
 //! replica. The call counts once only if all replicas use the same limit. So they exchange the
 //! limits that they have learned, and each one uses the highest.
 
@@ -15,25 +15,25 @@ use trimtab_proto::latency::{BOUNDS_US, Latencies};
 use trimtab_registry::name::{GroupName, ServiceName};
 
 /// A call without a response is exported when it has waited for one of these times, in seconds.
-pub(crate) const WAITS_SECONDS: [u64; 3] = [5, 30, 120];
+pub(crate) const LIMITS_SECONDS: [u64; 3] = [5, 30, 120];
 
 /// The limit of a service whose calls take so long that none counts as hanging.
 const NO_LIMIT: u64 = u64::MAX;
 
 /// "Far longer" is this many times as long.
-const FAR: u32 = 4;
+const HEADROOM_FACTOR: u32 = 4;
 
 /// A call that is cancelled earlier never hangs.
-const CANCELLED_MIN: Duration = Duration::from_millis(100);
+const CANCELED_MIN: Duration = Duration::from_millis(100);
 
 /// The longest usual wait of a service with long polls, or without any answer so far.
 const LONG_POLL: Duration = Duration::from_secs(30);
 
 /// A call that waits may be a long poll if its group has answered another one within this time.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
+const RECENT_RESPONSE_WINDOW: Duration = Duration::from_secs(2);
 
 /// A group with fewer answers may have had no long poll by chance.
-const ANSWERS_MIN: u64 = 100;
+const RESPONSES_MIN: u64 = 100;
 
 /// Answers are remembered for one to two times this period.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
@@ -41,7 +41,7 @@ const PERIOD: Duration = Duration::from_secs(5 * 60);
 /// The recent waits of all services, and the limits of the other replicas.
 #[derive(Debug, Default)]
 pub struct HangLimits {
-    services: HashMap<ServiceName, Waits>,
+    services: HashMap<ServiceName, ServiceLatencies>,
     period_start: Duration,
     /// The highest limit of the other replicas in seconds, by the name of the service.
     peer_limits: HashMap<String, u64>,
@@ -49,7 +49,7 @@ pub struct HangLimits {
 
 /// The recent waits of the calls to one service.
 #[derive(Debug, Default)]
-pub(crate) struct Waits(HashMap<GroupName, Group>);
+pub(crate) struct ServiceLatencies(HashMap<GroupName, Group>);
 
 #[derive(Debug, Default)]
 struct Group {
@@ -57,18 +57,18 @@ struct Group {
     current: Latencies,
     /// The answers of this period and of the last one.
     recent: Latencies,
-    answered_at: Duration,
+    last_response_at: Duration,
     long_poll_at: Option<Duration>,
 }
 
 impl HangLimits {
-    pub(crate) fn waits(&mut self, service: &ServiceName) -> &mut Waits {
+    pub(crate) fn waits(&mut self, service: &ServiceName) -> &mut ServiceLatencies {
         self.services.entry(service.clone()).or_default()
     }
 
     /// The wait at which an open call counts as failed.
     pub(crate) fn limit(&self, service: &ServiceName) -> Duration {
-        let learned = self.services.get(service).and_then(Waits::limit);
+        let learned = self.services.get(service).and_then(ServiceLatencies::limit);
         let highest = learned.max(self.peer_limits.get(service.as_str()).copied());
         Duration::from_secs(highest.unwrap_or_else(|| limit_above(LONG_POLL)))
     }
@@ -87,7 +87,10 @@ impl HangLimits {
     }
 
     /// Replaces the limits of the other replicas.
-    pub(crate) fn set_others<'a>(&mut self, limits: impl Iterator<Item = (&'a String, &'a u64)>) {
+    pub(crate) fn set_peer_limits<'a>(
+        &mut self,
+        limits: impl Iterator<Item = (&'a String, &'a u64)>,
+    ) {
         self.peer_limits.clear();
         for (service, limit) in limits {
             let highest = self.peer_limits.entry(service.clone()).or_default();
@@ -98,23 +101,28 @@ impl HangLimits {
 
 /// The first wait that Envoy reports and that is far longer than this one, in seconds.
 fn limit_above(longest: Duration) -> u64 {
-    let mut waits = WAITS_SECONDS.into_iter();
+    let mut waits = LIMITS_SECONDS.into_iter();
     waits
-        .find(|wait| Duration::from_secs(*wait) >= longest * FAR)
+        .find(|wait| Duration::from_secs(*wait) >= longest * HEADROOM_FACTOR)
         .unwrap_or(NO_LIMIT)
 }
 
-impl Waits {
-    pub(crate) fn add_answers(&mut self, now: Duration, group: &GroupName, latencies: &Latencies) {
+impl ServiceLatencies {
+    pub(crate) fn add_responses(
+        &mut self,
+        now: Duration,
+        group: &GroupName,
+        latencies: &Latencies,
+    ) {
         let group = self.0.entry(group.clone()).or_default();
         group.current.add(latencies);
         group.recent.add(latencies);
-        group.answered_at = now;
+        group.last_response_at = now;
     }
 
     pub(crate) fn add_waiting(&mut self, now: Duration, group: &GroupName) {
         if let Some(group) = self.0.get_mut(group)
-            && now < group.answered_at + ANSWERED_WITHIN
+            && now < group.last_response_at + RECENT_RESPONSE_WINDOW
         {
             group.long_poll_at = Some(now);
         }
@@ -153,7 +161,9 @@ impl Waits {
                 .and_then(|baseline| baseline.recent.quantile(share))
                 .unwrap_or_default()
         };
-        wait >= CANCELLED_MIN.max(quantile(0.5) * FAR).max(quantile(0.99))
+        wait >= CANCELED_MIN
+            .max(quantile(0.5) * HEADROOM_FACTOR)
+            .max(quantile(0.99))
     }
 
     /// Whether the baseline and all groups with enough answers have long polls. The baseline alone
@@ -163,7 +173,7 @@ impl Waits {
         let groups = self
             .0
             .values()
-            .filter(|group| group.recent.requests() >= ANSWERS_MIN);
+            .filter(|group| group.recent.requests() >= RESPONSES_MIN);
         groups
             .chain(self.baseline())
             .all(|group| group.long_poll_at.is_some())
@@ -179,23 +189,28 @@ impl Waits {
 mod tests {
     use super::*;
 
-    fn answer(waits: &mut Waits, group: &str, requests: u32, millis: u64) -> GroupName {
+    fn add_responses(
+        waits: &mut ServiceLatencies,
+        group: &str,
+        requests: u32,
+        millis: u64,
+    ) -> GroupName {
         let (group, mut latencies) = (GroupName::parse(group).unwrap(), Latencies::default());
         (0..requests).for_each(|_| latencies.count(Duration::from_millis(millis)));
-        waits.add_answers(Duration::ZERO, &group, &latencies);
+        waits.add_responses(Duration::ZERO, &group, &latencies);
         group
     }
 
     #[test]
     fn only_long_polls_of_all_releases_raise_the_limit() {
-        let mut waits = Waits::default();
+        let mut waits = ServiceLatencies::default();
         let [v1, v2] = [("v1", 200), ("v2", 900)]
-            .map(|(group, requests)| answer(&mut waits, group, requests, 20));
+            .map(|(group, requests)| add_responses(&mut waits, group, requests, 20));
         waits.add_waiting(Duration::ZERO, &v2);
         assert_eq!(waits.limit(), Some(5));
         waits.add_waiting(Duration::ZERO, &v1);
         assert_eq!(waits.limit(), Some(120));
-        answer(&mut waits, "v2", 1, 300_000);
+        add_responses(&mut waits, "v2", 1, 300_000);
         assert_eq!(waits.limit(), Some(NO_LIMIT));
     }
 
@@ -203,8 +218,8 @@ mod tests {
     fn replicas_that_have_seen_different_answers_use_the_same_limit() {
         let service = ServiceName::parse("cart").unwrap();
         let mut replicas: [HangLimits; 3] = Default::default();
-        answer(replicas[0].waits(&service), "v1", 100, 20);
-        answer(replicas[1].waits(&service), "v1", 100, 2_000);
+        add_responses(replicas[0].waits(&service), "v1", 100, 20);
+        add_responses(replicas[1].waits(&service), "v1", 100, 2_000);
         let limits =
             |replicas: &[HangLimits; 3]| replicas.each_ref().map(|own| own.limit(&service));
         let alone = limits(&replicas);
@@ -212,16 +227,16 @@ mod tests {
 
         let learned = replicas.each_mut().map(|own| own.learned(Duration::ZERO));
         for replica in &mut replicas {
-            replica.set_others(learned.iter().flatten());
+            replica.set_peer_limits(learned.iter().flatten());
         }
         assert_eq!(limits(&replicas), [alone[1]; 3]);
     }
 
     #[test]
     fn slow_canary_does_not_set_the_limit_for_cancelled_calls() {
-        let mut waits = Waits::default();
-        answer(&mut waits, "v1", 900, 70);
-        answer(&mut waits, "v2", 100, 3_000);
+        let mut waits = ServiceLatencies::default();
+        add_responses(&mut waits, "v1", 900, 70);
+        add_responses(&mut waits, "v2", 100, 3_000);
         assert_eq!(
             [200, 400].map(|millis| waits.is_unusual(Duration::from_millis(millis))),
             [false, true]

@@ -12,12 +12,12 @@ use crate::callers::Callers;
 impl Callers {
     /// The totals of these services. Without `services`, returns the totals of all groups with a
     /// recent call, and also exchanges the limits for calls that hang. Each replica must answer
-    /// each request `within` this time.
+    /// each request `timeout` this time.
     pub(crate) async fn poll_load(
         &self,
         services: Option<&[ServiceName]>,
         table: TablePeriod,
-        within: Duration,
+        timeout: Duration,
     ) -> Poll {
         let pages: Vec<&[ServiceName]> = match services {
             Some(services) => services.chunks(SERVICES_PER_PAGE_MAX as usize).collect(),
@@ -39,22 +39,22 @@ impl Callers {
                 table: table.into(),
                 all_dependencies: false,
             };
-            let answers = self.cluster.peers.ask_all(within, &request).await;
+            let responses = self.cluster.peers.query_all(timeout, &request).await;
 
             if services.is_none() {
-                let answered = answers.iter().flat_map(|(_, answer)| answer);
-                let limits = answered.flat_map(|answer| &answer.hang_limits);
-                self.reports.hang_limits.lock().set_others(limits);
+                let responded = responses.iter().flat_map(|(_, response)| response);
+                let limits = responded.flat_map(|response| &response.hang_limits);
+                self.reports.hang_limits.lock().set_peer_limits(limits);
             }
-            for (replica, answer) in answers {
-                poll.add(replica, answer);
+            for (replica, response) in responses {
+                poll.add(replica, response);
             }
         }
         poll
     }
 
     /// All dependencies with a recent call.
-    pub(crate) async fn poll_dependencies(&self, within: Duration) -> Poll {
+    pub(crate) async fn poll_dependencies(&self, timeout: Duration) -> Poll {
         let cluster = &self.cluster;
         let mut poll = Poll::default();
         let local = self.reports.all_dependencies(cluster.started.elapsed());
@@ -64,8 +64,8 @@ impl Callers {
             all_dependencies: true,
             ..LoadRequest::default()
         };
-        for (replica, answer) in cluster.peers.ask_all(within, &request).await {
-            poll.add(replica, answer);
+        for (replica, response) in cluster.peers.query_all(timeout, &request).await {
+            poll.add(replica, response);
         }
         poll
     }

@@ -7,10 +7,10 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of reports that one stream may send at once. Callers with calls to many groups send
 /// several each second.
-const REPORTS_AT_ONCE: u32 = 20;
+const BURST_SIZE: u32 = 20;
 
 /// Minimum time between two reports of one stream, on average.
-const REPORT_PAUSE: Duration = Duration::from_millis(100);
+const REFILL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub struct ReportLimit {
@@ -21,8 +21,8 @@ pub struct ReportLimit {
 impl ReportLimit {
     /// Whether a report counts.
     pub fn allows(&mut self, now: Duration) -> bool {
-        let due = self.due.max(now) + REPORT_PAUSE;
-        let is_allowed = due <= now + REPORT_PAUSE * REPORTS_AT_ONCE;
+        let due = self.due.max(now) + REFILL_INTERVAL;
+        let is_allowed = due <= now + REFILL_INTERVAL * BURST_SIZE;
         if is_allowed {
             self.due = due;
         }

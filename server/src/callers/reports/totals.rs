@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use trimtab_load::dependencies::{Dependencies, Requests, Source};
-use trimtab_load::load::{Called, Load};
+use trimtab_load::load::{Load, TargetGroup};
 use trimtab_load::methods::Methods;
 use trimtab_load::samples::Samples;
 use trimtab_load::table::Table;
@@ -42,7 +42,7 @@ pub struct Subject {
     pub service: ServiceName,
     /// Whether the calls named their group or matched a rule, instead of following the weights.
     pub is_by_name: bool,
-    pub called: Called,
+    pub called: TargetGroup,
     /// If set, the load has only the calls to this instance. The load of its group includes these
     /// calls too.
     pub instance: Option<InstanceId>,
@@ -50,7 +50,7 @@ pub struct Subject {
 
 /// The calls of one subject in one report.
 #[derive(Debug, Default)]
-pub struct Reported {
+pub struct ReportedLoad {
     pub load: Load,
     /// The same calls by method and status. Only the load of a group has a table, and only some
     /// callers send one.
@@ -67,15 +67,15 @@ struct ServiceTotals {
 
 #[derive(Debug, Default)]
 struct Totals {
-    groups: HashMap<Called, Series>,
+    groups: HashMap<TargetGroup, Series>,
     /// The calls to single instances. They can be incomplete, because a caller need not name the
     /// instance of a successful call.
-    instances: HashMap<(Called, InstanceId), Series>,
+    instances: HashMap<(TargetGroup, InstanceId), Series>,
     /// The calls of each identity from its first fault on, without latencies.
-    identities: HashMap<String, HashMap<Called, Series>>,
+    identities: HashMap<String, HashMap<TargetGroup, Series>>,
     /// The calls that a rollout has scraped from the metrics of instances. Only the leader has
     /// them.
-    scraped: HashMap<Called, Series>,
+    scraped: HashMap<TargetGroup, Series>,
 }
 
 // === impl Subject ===
@@ -83,7 +83,7 @@ struct Totals {
 impl Subject {
     /// The subject of calls that were made with this view. Calls to `GROUP.SERVICE` count for the
     /// service.
-    pub fn new(view: &ServiceView, called: Called) -> Subject {
+    pub fn new(view: &ServiceView, called: TargetGroup) -> Subject {
         Subject {
             service: view.group_of.as_ref().unwrap_or(&view.service).clone(),
             is_by_name: view.group_of.is_some(),
@@ -100,13 +100,13 @@ impl Subject {
     }
 }
 
-// === impl Reported ===
+// === impl ReportedLoad ===
 
-impl From<Load> for Reported {
-    fn from(load: Load) -> Reported {
-        Reported {
+impl From<Load> for ReportedLoad {
+    fn from(load: Load) -> ReportedLoad {
+        ReportedLoad {
             load,
-            ..Reported::default()
+            ..ReportedLoad::default()
         }
     }
 }
@@ -132,15 +132,15 @@ impl Reports {
         &self,
         now: Duration,
         identity: Option<&str>,
-        loads: impl IntoIterator<Item = (Subject, impl Into<Reported>)>,
+        loads: impl IntoIterator<Item = (Subject, impl Into<ReportedLoad>)>,
     ) {
-        let mut loads: Vec<(Subject, Reported)> = loads
+        let mut loads: Vec<(Subject, ReportedLoad)> = loads
             .into_iter()
             .map(|(subject, requests)| (subject, requests.into()))
             .collect();
         // The instances of a drained group are expected to be unreachable, so such calls do not
         // count as unreachable.
-        for (subject, Reported { load, .. }) in &mut loads {
+        for (subject, ReportedLoad { load, .. }) in &mut loads {
             if load.unreachable > 0 && self.is_drained(now, subject) {
                 load.unreachable = 0;
             }
@@ -152,7 +152,7 @@ impl Reports {
 
         let mut services = self.services.lock();
         for (subject, reported) in loads {
-            let Reported {
+            let ReportedLoad {
                 load,
                 table,
                 samples,
@@ -188,7 +188,7 @@ impl Reports {
         &self,
         now: Duration,
         source: &Source,
-        loads: impl IntoIterator<Item = (&'a Subject, &'a Reported)>,
+        loads: impl IntoIterator<Item = (&'a Subject, &'a ReportedLoad)>,
     ) {
         let requests = loads
             .into_iter()
@@ -261,7 +261,7 @@ impl Reports {
     }
 
     /// Removes the totals of groups that ended.
-    pub fn retain_groups(&self, service: &ServiceName, keep: impl Fn(&Called) -> bool) {
+    pub fn retain_groups(&self, service: &ServiceName, keep: impl Fn(&TargetGroup) -> bool) {
         let mut services = self.services.lock();
         let Some(ServiceTotals {
             by_weight, by_name, ..
@@ -368,7 +368,7 @@ impl ServiceTotals {
 // === impl Totals ===
 
 impl Totals {
-    fn retain_groups(&mut self, keep: impl Fn(&Called) -> bool) {
+    fn retain_groups(&mut self, keep: impl Fn(&TargetGroup) -> bool) {
         self.identities.retain(|_, groups| {
             groups.retain(|called, _| keep(called));
             !groups.is_empty()
@@ -378,21 +378,27 @@ impl Totals {
         self.scraped.retain(|called, _| keep(called));
     }
 
-    fn add_to_instance(&mut self, now: Duration, instance: (Called, InstanceId), load: &Load) {
+    fn add_to_instance(&mut self, now: Duration, instance: (TargetGroup, InstanceId), load: &Load) {
         if !self.instances.contains_key(&instance) {
-            make_room(&mut self.instances, |series| {
+            evict_if_full(&mut self.instances, |series| {
                 (series.recent_errors(now), series.recent_requests(now))
             });
         }
         self.instances.entry(instance).or_default().add(now, load);
     }
 
-    fn add_to_identity(&mut self, now: Duration, identity: &str, called: &Called, load: &Load) {
+    fn add_to_identity(
+        &mut self,
+        now: Duration,
+        identity: &str,
+        called: &TargetGroup,
+        load: &Load,
+    ) {
         if !self.identities.contains_key(identity) {
             if load.faults() == 0 {
                 return;
             }
-            make_room(&mut self.identities, |groups| {
+            evict_if_full(&mut self.identities, |groups| {
                 let errors = groups.values().map(|series| series.recent_errors(now));
                 errors.fold(0, u64::saturating_add)
             });
@@ -409,7 +415,7 @@ impl Totals {
 
     fn messages(&self, now: Duration, table: TablePeriod) -> impl Iterator<Item = LoadTotals> {
         let message =
-            move |(called, series): (&Called, &Series)| group_message(now, called, series);
+            move |(called, series): (&TargetGroup, &Series)| group_message(now, called, series);
 
         let instances = self
             .instances
@@ -467,7 +473,7 @@ impl Totals {
     }
 }
 
-fn group_message(now: Duration, called: &Called, series: &Series) -> LoadTotals {
+fn group_message(now: Duration, called: &TargetGroup, series: &Series) -> LoadTotals {
     let group = called.as_ref().map(GroupName::to_string);
     LoadTotals {
         group: group.unwrap_or_default(),
@@ -476,7 +482,10 @@ fn group_message(now: Duration, called: &Called, series: &Series) -> LoadTotals 
 }
 
 /// Makes room for one more key. If the map is full, the entry with the lowest rank is removed.
-fn make_room<K: Clone + Eq + Hash, V, R: Ord>(counts: &mut HashMap<K, V>, rank: impl Fn(&V) -> R) {
+fn evict_if_full<K: Clone + Eq + Hash, V, R: Ord>(
+    counts: &mut HashMap<K, V>,
+    rank: impl Fn(&V) -> R,
+) {
     if counts.len() < FAILING_MAX {
         return;
     }

@@ -38,7 +38,7 @@ pub enum Extent {
     /// Only the status of the instance changed.
     Status,
     /// More than the status, or the instance was added or removed.
-    Whole,
+    Full,
 }
 
 impl Step {
@@ -117,27 +117,27 @@ fn changed_groups(old: &ServiceView, new: &ServiceView) -> BTreeSet<GroupName> {
 /// differences.
 fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<InstanceId, Extent> {
     let mut changed = BTreeMap::new();
-    let mut olds = old.iter().peekable();
-    let mut news = new.iter().peekable();
+    let mut old_iter = old.iter().peekable();
+    let mut new_iter = new.iter().peekable();
     loop {
-        let (extent, instance) = match (olds.peek(), news.peek()) {
+        let (extent, instance) = match (old_iter.peek(), new_iter.peek()) {
             (None, None) => return changed,
             (Some(before), Some(after)) if Arc::ptr_eq(before, after) => {
-                olds.next();
-                news.next();
+                old_iter.next();
+                new_iter.next();
                 continue;
             }
             (Some(before), Some(after)) if before.id() == after.id() => {
                 let extent = extent(before, after);
-                olds.next();
-                (extent, news.next())
+                old_iter.next();
+                (extent, new_iter.next())
             }
             // The old instance has no counterpart in the new list, so it was removed.
             (Some(before), after) if after.is_none_or(|after| before.id() < after.id()) => {
-                (Some(Extent::Whole), olds.next())
+                (Some(Extent::Full), old_iter.next())
             }
             // The new instance has no counterpart in the old list, so it was added.
-            _ => (Some(Extent::Whole), news.next()),
+            _ => (Some(Extent::Full), new_iter.next()),
         };
         if let (Some(extent), Some(instance)) = (extent, instance) {
             changed.insert(instance.id().clone(), extent);
@@ -156,7 +156,7 @@ fn extent(before: &Instance, after: &Instance) -> Option<Extent> {
     if same {
         (before.status() != after.status()).then_some(Extent::Status)
     } else {
-        Some(Extent::Whole)
+        Some(Extent::Full)
     }
 }
 
@@ -180,7 +180,7 @@ mod tests {
         assert!(joined.is_routine);
         assert!(step(|catalog| catalog.suspect(&["v1-0"])).is_routine);
         let awaited = [
-            step(|catalog| catalog.weigh(&[("v1", 5_000), ("v2", 5_000)])),
+            step(|catalog| catalog.set_weights(&[("v1", 5_000), ("v2", 5_000)])),
             step(|catalog| catalog.tear_down("v2")),
             step(|catalog| catalog.drain("v1-0")),
             step(|catalog| catalog.declare("v1-0", DeclaredStatus::Draining)),

@@ -8,7 +8,7 @@ use trimtab_registry::instance::Instance;
 use trimtab_registry::view::ServiceView;
 
 use crate::callers::views::delta::{Extent, Step};
-use crate::convert::{self, instance, kind_of_group, status};
+use crate::convert::{self, group_state, instance, status};
 
 /// An encoded view.
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         match view.groups.binary_search_by(|(group, _)| group.cmp(name)) {
             Ok(at) => delta.groups.push(v1::Group {
                 name: name.to_string(),
-                state: kind_of_group(view.groups[at].1).into(),
+                state: group_state(view.groups[at].1).into(),
             }),
             Err(_) => delta.removed_groups.push(name.to_string()),
         }
@@ -94,7 +94,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
     for (id, extent) in &step.instances {
         match (view.instances.get(id), extent) {
             (None, _) => delta.removed_instances.push(id.to_string()),
-            (Some(registered), Extent::Whole) => delta.instances.push(instance(registered)),
+            (Some(registered), Extent::Full) => delta.instances.push(instance(registered)),
             (Some(registered), Extent::Status) => delta.statuses.push(v1::InstanceStatusChange {
                 id: id.to_string(),
                 status: status(registered.status()).into(),
@@ -124,7 +124,7 @@ fn head(view: &ServiceView) -> v1::View {
             .iter()
             .map(|(name, state)| v1::Group {
                 name: name.to_string(),
-                state: kind_of_group(*state).into(),
+                state: group_state(*state).into(),
             })
             .collect(),
         instances: Vec::new(),
@@ -158,7 +158,7 @@ mod tests {
             service: ServiceName::parse("catalog").expect("valid"),
             group_of: None,
             revision: Revision(300),
-            route: Arc::new(Route::whole(group.clone(), RoutePolicy::default())),
+            route: Arc::new(Route::single(group.clone(), RoutePolicy::default())),
             fallback_route: None,
             route_revision: Revision(299),
             first_registration_at_ms: None,
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn view_frame_equals_the_generated_encoding() {
         let encoded = encode_view(&sample());
-        let message = &encoded.frame[convert::FRAME_HEAD_BYTES..];
+        let message = &encoded.frame[convert::FRAME_HEADER_BYTES..];
         let read = v1::ResolveResponse::decode(message).expect("an answer");
         let Some(v1::resolve_response::Result::View(update)) = &read.result else {
             panic!("a view");

@@ -18,9 +18,9 @@ use crate::long_work;
 /// further behind gets the whole view.
 const STEPS_MIN: usize = 64;
 
-/// The steps name at most 1 / `STEPS_PART_OF_VIEW` of the instances of a view. With more, a delta
+/// The steps name at most 1 / `STEP_HISTORY_DIVISOR` of the instances of a view. With more, a delta
 /// would be as large as the view.
-const STEPS_PART_OF_VIEW: usize = 2;
+const STEP_HISTORY_DIVISOR: usize = 2;
 
 /// The steps may always name this number of instances, also in a small view.
 const STEP_INSTANCES_MIN: usize = 16;
@@ -36,7 +36,7 @@ const LARGE_VIEW: usize = 1_000;
 const SEND_TIME: Duration = Duration::from_micros(25);
 
 /// Maximum time that callers wait before an ack.
-const ACK_AFTER_MAX: Duration = Duration::from_millis(500);
+const ACK_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Acks of routine changes wait this many times longer. An ack costs as much as its update, so one
 /// should cover many updates.
@@ -46,7 +46,7 @@ const ROUTINE_ACK_FACTOR: u32 = 10;
 /// do not delay updates.
 pub fn ack_after(callers: usize) -> Duration {
     let sent_after = SEND_TIME * u32::try_from(callers).unwrap_or(u32::MAX);
-    sent_after.min(ACK_AFTER_MAX)
+    sent_after.min(ACK_DELAY_MAX)
 }
 
 /// The state of a service at one revision.
@@ -100,7 +100,7 @@ impl PublishedView {
             groups: Mutex::default(),
         };
         if let Some(before) = before {
-            published.follow(before);
+            published.extend_history(before);
         }
         published
     }
@@ -115,28 +115,29 @@ impl PublishedView {
 
     /// Takes over the steps of `before`, adds the step to this view, and drops the oldest steps
     /// that exceed the limits.
-    fn follow(&mut self, before: &PublishedView) {
+    fn extend_history(&mut self, before: &PublishedView) {
         let step = Step::between(&before.view, &self.view);
 
         // The digest is a sum, so only the part that the step changes is replaced. If no caller has
         // needed the digest of `before`, the new digest is not computed here either.
         if let Some(digest) = before.digest.get() {
             let digest = digest
-                .wrapping_sub(before.digest_part(&step))
-                .wrapping_add(self.digest_part(&step));
+                .wrapping_sub(before.partial_digest(&step))
+                .wrapping_add(self.partial_digest(&step));
             self.digest = OnceLock::from(digest);
         }
 
         self.steps = before.steps.clone();
         self.steps.push_back(Arc::new(step));
 
-        let named_max = (self.view.instances.len() / STEPS_PART_OF_VIEW).max(STEP_INSTANCES_MIN);
-        let mut named: usize = self.steps.iter().map(|step| step.instances.len()).sum();
-        while self.steps.len() > named_max.max(STEPS_MIN) || named > named_max {
+        let changed_max =
+            (self.view.instances.len() / STEP_HISTORY_DIVISOR).max(STEP_INSTANCES_MIN);
+        let mut changed_count: usize = self.steps.iter().map(|step| step.instances.len()).sum();
+        while self.steps.len() > changed_max.max(STEPS_MIN) || changed_count > changed_max {
             let Some(oldest) = self.steps.pop_front() else {
                 break;
             };
-            named -= oldest.instances.len();
+            changed_count -= oldest.instances.len();
         }
     }
 
@@ -214,7 +215,7 @@ impl PublishedView {
             return Some(Arc::clone(known));
         }
 
-        let mut view = PublishedView::after(None, self.view.of_group(group)?, 0);
+        let mut view = PublishedView::after(None, self.view.for_group(group)?, 0);
         view.share_encoder(Some(self));
         let published = Arc::new(Published::Present(Box::new(view)));
         groups.insert(group.clone(), Arc::clone(&published));
@@ -222,7 +223,7 @@ impl PublishedView {
     }
 
     /// The part of the digest that the step changes.
-    fn digest_part(&self, step: &Step) -> u64 {
+    fn partial_digest(&self, step: &Step) -> u64 {
         let instances = step.instances.keys();
         let changed = instances.filter_map(|id| self.view.instances.get(id));
         changed.fold(encode::head_digest(&self.view), |sum, instance| {

@@ -23,13 +23,13 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::route::Route;
 use trimtab_registry::view::ServiceView;
 
-/// SUSPECT instances of a group are left out while at least 1 / `PANIC_BELOW` of its capacity is
+/// SUSPECT instances of a group are left out while at least 1 / `PANIC_THRESHOLD_DIVISOR` of its capacity is
 /// READY. The client crate has the same limit.
-const PANIC_BELOW: u64 = 2;
+const PANIC_THRESHOLD_DIVISOR: u64 = 2;
 
 /// At least this number of SUSPECT instances, with more than half of the capacity of a
 /// level, count as alive.
-const ALIVE_MIN: usize = 3;
+const TRUSTED_SUSPECTS_MIN: usize = 3;
 
 /// The groups of one service, and the part of its calls that each gets.
 #[derive(Debug)]
@@ -68,14 +68,18 @@ impl Coverage<'_> {
     }
 
     /// Decides for the instances of a view that the callers can reach.
-    pub fn among(view: &ServiceView, reaches: impl Fn(&Instance) -> bool) -> Coverage<'_> {
+    pub fn among(view: &ServiceView, is_reachable: impl Fn(&Instance) -> bool) -> Coverage<'_> {
         let route = view.effective_route();
         let mut groups: Vec<CoveredGroup<'_>> = view
             .groups
             .iter()
             .map(|(name, state)| CoveredGroup::new(name, *state, route))
             .collect();
-        for instance in view.instances.iter().filter(|instance| reaches(instance)) {
+        for instance in view
+            .instances
+            .iter()
+            .filter(|instance| is_reachable(instance))
+        {
             let index = groups.binary_search_by(|group| group.name.cmp(instance.group()));
             if let Ok(index) = index {
                 groups[index].add_instance(instance);
@@ -86,7 +90,7 @@ impl Coverage<'_> {
         // SUSPECT that they have probably only lost their connection to the registry.
         let ready = first_level(&groups, |group| group.ready_capacity);
         let known = first_level(&groups, |group| group.capacity);
-        let trusts_suspect = ready == Level::Nothing || are_suspect_alive(&groups, known);
+        let trusts_suspect = ready == Level::Nothing || should_trust_suspects(&groups, known);
         let level = if trusts_suspect { known } else { ready };
 
         for group in &mut groups {
@@ -102,7 +106,7 @@ impl Coverage<'_> {
                 // Groups without weight share the calls by capacity.
                 _ => u32::try_from(capacity).unwrap_or(u32::MAX),
             };
-            group.leave_suspect_out();
+            group.exclude_suspects();
         }
 
         Coverage {
@@ -139,8 +143,8 @@ impl<'a> CoveredGroup<'a> {
 
     /// Removes the SUSPECT instances if the READY ones can carry the group's
     /// calls.
-    fn leave_suspect_out(&mut self) {
-        if self.ready_capacity * PANIC_BELOW >= self.capacity {
+    fn exclude_suspects(&mut self) {
+        if self.ready_capacity * PANIC_THRESHOLD_DIVISOR >= self.capacity {
             self.members
                 .retain(|instance| instance.status() == Status::Ready);
         }
@@ -155,7 +159,7 @@ fn first_level(groups: &[CoveredGroup<'_>], capacity: impl Fn(&CoveredGroup<'_>)
 
 /// Whether most instances of a level are SUSPECT, probably because they lost their connection to
 /// the registry.
-fn are_suspect_alive(groups: &[CoveredGroup<'_>], level: Level) -> bool {
+fn should_trust_suspects(groups: &[CoveredGroup<'_>], level: Level) -> bool {
     let groups_at_level = || groups.iter().filter(|group| group.level == level);
     let members = groups_at_level().flat_map(|group| &group.members);
     let suspect = members
@@ -163,7 +167,7 @@ fn are_suspect_alive(groups: &[CoveredGroup<'_>], level: Level) -> bool {
         .count();
     let ready: u64 = groups_at_level().map(|group| group.ready_capacity).sum();
     let capacity: u64 = groups_at_level().map(|group| group.capacity).sum();
-    suspect >= ALIVE_MIN && ready * 2 < capacity
+    suspect >= TRUSTED_SUSPECTS_MIN && ready * 2 < capacity
 }
 
 #[cfg(test)]

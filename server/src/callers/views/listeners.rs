@@ -31,7 +31,7 @@ struct Pass {
     /// The next listener to wake.
     next: Position,
     /// Whether the service has changed since the first listeners were woken.
-    must_repeat: bool,
+    needs_rerun: bool,
 }
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Listeners {
     /// Records a change of the service. Returns whether it begins a pass.
     pub(super) fn changed(&mut self) -> bool {
         if let Some(pass) = &mut self.pass {
-            pass.must_repeat |= pass.next > Position::default();
+            pass.needs_rerun |= pass.next > Position::default();
             return false;
         }
         self.pass = (!self.by_position.is_empty()).then(Pass::default);
@@ -87,7 +87,7 @@ impl Listeners {
 
         self.pass = match rest.next() {
             Some((&next, _)) => Some(Pass { next, ..pass }),
-            None => pass.must_repeat.then(Pass::default),
+            None => pass.needs_rerun.then(Pass::default),
         };
         self.pass.is_some()
     }

@@ -32,8 +32,8 @@ pub struct Views {
     services: DashMap<ServiceName, Arc<WatchedService>>,
     revision: AtomicU64,
     /// Services whose callers are being woken. No service is in the queue twice.
-    to_wake: Mutex<VecDeque<Arc<WatchedService>>>,
-    has_to_wake: Notify,
+    wake_queue: Mutex<VecDeque<Arc<WatchedService>>>,
+    wake_signal: Notify,
     /// Changes when a service begins, ends, or allows other namespaces.
     service_list: watch::Sender<u64>,
     /// The namespaces that each service allows. A service that allows none has no entry.
@@ -67,8 +67,8 @@ impl Views {
         Arc::new(Views {
             services: DashMap::new(),
             revision: AtomicU64::new(0),
-            to_wake: Mutex::default(),
-            has_to_wake: Notify::new(),
+            wake_queue: Mutex::default(),
+            wake_signal: Notify::new(),
             service_list: watch::Sender::new(0),
             namespaces: DashMap::new(),
         })
@@ -79,7 +79,7 @@ impl Views {
     pub async fn run(&self) {
         let wake = async {
             loop {
-                self.has_to_wake.notified().await;
+                self.wake_signal.notified().await;
                 while self.wake_batch() {
                     requeue().await;
                 }
@@ -93,13 +93,13 @@ impl Views {
     async fn refresh_groups(&self) {
         loop {
             sleep(REFRESH_INTERVAL).await;
-            let outdated: Vec<ServiceName> = self
+            let stale: Vec<ServiceName> = self
                 .services
                 .iter()
-                .filter(|entry| entry.is_outdated())
+                .filter(|entry| entry.is_stale())
                 .map(|entry| entry.key().clone())
                 .collect();
-            for name in outdated {
+            for name in stale {
                 self.latest(&name);
                 yield_now().await;
             }
@@ -108,18 +108,18 @@ impl Views {
 
     /// Wakes the next batch of callers. Returns false if there was none.
     pub fn wake_batch(&self) -> bool {
-        let Some(watched) = self.to_wake().pop_front() else {
+        let Some(watched) = self.wake_queue().pop_front() else {
             return false;
         };
         let has_more = watched.listeners().wake_batch();
         if has_more {
-            self.to_wake().push_back(watched);
+            self.wake_queue().push_back(watched);
         }
         true
     }
 
-    fn to_wake(&self) -> MutexGuard<'_, VecDeque<Arc<WatchedService>>> {
-        self.to_wake.lock()
+    fn wake_queue(&self) -> MutexGuard<'_, VecDeque<Arc<WatchedService>>> {
+        self.wake_queue.lock()
     }
 
     /// The log index up to which the views are current.
@@ -144,13 +144,13 @@ impl Views {
     /// service changes: a service can have a hundred groups, and the Raft thread publishes the
     /// changes.
     fn read(&self, name: &ServiceName, watched: &WatchedService) -> Arc<Published> {
-        if watched.is_outdated() {
+        if watched.is_stale() {
             let _computing = watched.computing.lock();
             let changes = watched.group_changes.load(Ordering::Acquire);
             let before = watched.latest();
             // Another reader may have computed the view while this one waited for the lock. And if
             // a service has this name by now, a group must not replace its view.
-            if watched.is_outdated() && !before.is_service() {
+            if watched.is_stale() && !before.is_service() {
                 let callers = watched.listeners().len();
                 watched.advance(self.group_or_absent(name, before.present(), callers));
             }
@@ -183,7 +183,7 @@ impl Views {
 
     /// The view of the group that is named as `GROUP.SERVICE`.
     fn group(&self, name: &ServiceName) -> Option<Arc<Published>> {
-        let (group, service) = name.as_group_of_service()?;
+        let (group, service) = name.split_group()?;
         let latest = self.services.get(&service)?.latest();
         if !latest.is_service() {
             return None;
@@ -250,7 +250,7 @@ impl Views {
                     groups.push(service.clone());
                 }
             }
-            groups.extend(self.followed_groups(registry, service, before.as_deref()));
+            groups.extend(self.watched_groups(registry, service, before.as_deref()));
         }
 
         self.revision.store(revision, Ordering::Release);
@@ -291,7 +291,7 @@ impl Views {
     }
 
     /// Watched names of groups of a service, also of groups that ended.
-    fn followed_groups(
+    fn watched_groups(
         &self,
         registry: &Registry,
         service: &ServiceName,
@@ -307,7 +307,7 @@ impl Views {
 
         groups
             .into_iter()
-            .filter_map(|group| service.of_group(group))
+            .filter_map(|group| service.for_group(group))
             .filter(|name| self.services.contains_key(name))
             .collect()
     }
@@ -381,10 +381,10 @@ impl Views {
 
     /// Queues the callers of a name to be woken, unless the name is in the queue already.
     fn wake(&self, watched: Arc<WatchedService>) {
-        let has_begun = watched.listeners().changed();
-        if has_begun {
-            self.to_wake().push_back(watched);
-            self.has_to_wake.notify_one();
+        let has_started = watched.listeners().changed();
+        if has_started {
+            self.wake_queue().push_back(watched);
+            self.wake_signal.notify_one();
         }
     }
 
@@ -425,7 +425,7 @@ impl WatchedService {
     }
 
     /// Whether the view of the group must be computed.
-    fn is_outdated(&self) -> bool {
+    fn is_stale(&self) -> bool {
         let computed = self.computed_changes.load(Ordering::Acquire);
         computed < self.group_changes.load(Ordering::Acquire)
     }

@@ -27,10 +27,10 @@ pub(super) async fn readmit(
     let old_disk = known.membership.get(id).map(|member| member.disk_id);
 
     let mut steps = Vec::new();
-    if !runs_with(&cluster, id, old_disk).await {
+    if !is_running_with_disk(&cluster, id, old_disk).await {
         // The old member is removed only after the replica with the new data directory has
         // answered. So a mistaken request does not remove a member that is merely down.
-        let member = find_waiting(&cluster, &known.membership, &request).await?;
+        let member = find_waiting_replica(&cluster, &known.membership, &request).await?;
         let lost_disk = old_disk.filter(|disk_id| *disk_id != member.disk_id);
         if let Some(disk_id) = lost_disk {
             steps.push(Change::RemoveDisk { id, disk_id });
@@ -55,16 +55,16 @@ pub(super) async fn readmit(
 }
 
 /// Whether a member answers, and has this disk id.
-async fn runs_with(cluster: &Cluster, id: u64, disk_id: Option<u64>) -> bool {
+async fn is_running_with_disk(cluster: &Cluster, id: u64, disk_id: Option<u64>) -> bool {
     if id == cluster.id {
         return true;
     }
-    let answer = cluster.peers.identify(id).await;
-    answer.is_ok_and(|answer| Some(answer.disk_id) == disk_id)
+    let response = cluster.peers.identify(id).await;
+    response.is_ok_and(|response| Some(response.disk_id) == disk_id)
 }
 
 /// The address and the new disk id of the replica, if it can be added.
-async fn find_waiting(
+async fn find_waiting_replica(
     cluster: &Cluster,
     known: &Membership,
     request: &ReadmitReplicaRequest,

@@ -13,12 +13,12 @@ use super::LeaseSettings;
 use super::clock::LeaseTime;
 use super::expiry_stats::ExpiryStats;
 use super::mass_expiry_guard::MassExpiry;
-use super::state::{Granted, LeaderTerm, Lease, Next, NextCheck, Silence};
+use super::state::{LeaderTerm, Lease, LeaseGrant, NextAction, NextCheck, Staleness};
 use super::table::LeaseTable;
 
 /// Maximum number of leases that one call of [`Leases::propose`] checks. To check so many takes
 /// some ten milliseconds. After an election all leases must be checked; later calls check the rest.
-const EXAMINED_MAX: usize = 16_384;
+const CHECKS_PER_TICK_MAX: usize = 16_384;
 
 /// Maximum number of leases in one proposed command. Applying it takes about a millisecond, which
 /// delays all other changes.
@@ -76,21 +76,21 @@ impl Leases {
                 zone,
                 leaving,
             } => {
-                let granted = Granted {
+                let grant = LeaseGrant {
                     ttl: ttl_duration(*ttl),
                     zone: zone.clone(),
                     leaving: *leaving,
                     suspect_since: None,
                 };
-                self.grant(now, key, granted);
+                self.grant(now, key, grant);
             }
             Event::LeaseLeaving { key, leaving } => {
-                self.update(key, |lease| lease.leaves(*leaving))
+                self.update(key, |lease| lease.set_leaving(*leaving))
             }
             Event::LeaseSuspected { key, since } => {
-                self.change(now, key, |lease| lease.suspected(*since));
+                self.change(now, key, |lease| lease.on_suspected(*since));
             }
-            Event::LeaseRevived { key } => self.change(now, key, Lease::revived),
+            Event::LeaseRevived { key } => self.change(now, key, Lease::on_revived),
             Event::LeaseEnded { key } => self.end(key),
             Event::AddressReused { key } => self.address_reused(now, key.clone()),
             Event::ServiceChanged(_)
@@ -114,13 +114,13 @@ impl Leases {
         for service in registry.services() {
             for instance in service.leased_instances() {
                 let key = instance.lease_key(service.name());
-                let granted = Granted {
+                let grant = LeaseGrant {
                     ttl: ttl_duration(instance.ttl()),
                     zone: instance.zone().clone(),
                     leaving: service.is_leaving(instance),
                     suspect_since: instance.suspect_since(),
                 };
-                self.grant(now, &key, granted);
+                self.grant(now, &key, grant);
             }
         }
 
@@ -131,8 +131,8 @@ impl Leases {
 
     /// Starts to lead in `term`. Each lease has a full TTL from now, unless another process
     /// registered the address of the instance.
-    pub fn lead(&mut self, now: LeaseTime, term: u64) {
-        self.follow();
+    pub fn become_leader(&mut self, now: LeaseTime, term: u64) {
+        self.become_follower();
         self.leading = Some(term);
         self.leader_term.since = now;
         for key in std::mem::take(&mut self.reused) {
@@ -147,7 +147,7 @@ impl Leases {
     }
 
     /// Stops leading. All mass-expiry protections end.
-    pub fn follow(&mut self) {
+    pub fn become_follower(&mut self) {
         self.leading = None;
         self.leader_term.number += 1;
         for service in std::mem::take(&mut self.unsettled) {
@@ -179,11 +179,11 @@ impl Leases {
                 continue;
             }
 
-            let was_silent = lease.is_silent();
+            let was_stale = lease.is_stale();
             self.update(key, |lease| lease.renew(now, via));
             // A silent lease may have to be revived, which must not wait for its next scheduled
             // check.
-            if was_silent {
+            if was_stale {
                 self.leases.check_at(key, now);
             }
         }
@@ -194,7 +194,7 @@ impl Leases {
     /// last keepalive came through another replica.
     pub fn on_stream_closed(&mut self, now: LeaseTime, via: u64, keys: &[LeaseKey]) {
         for key in keys {
-            self.must_renew(key, now.after(self.settings.break_grace), Some(via));
+            self.require_renewal(key, now.after(self.settings.break_grace), Some(via));
         }
     }
 
@@ -229,60 +229,60 @@ impl Leases {
         }
     }
 
-    pub(crate) fn silence(&self, now: LeaseTime, key: &LeaseKey) -> Option<Silence> {
-        self.leases.get(key).map(|lease| lease.silence(now))
+    pub(crate) fn staleness(&self, now: LeaseTime, key: &LeaseKey) -> Option<Staleness> {
+        self.leases.get(key).map(|lease| lease.staleness(now))
     }
 
     fn address_reused(&mut self, now: LeaseTime, key: LeaseKey) {
-        self.must_renew(&key, now.after(self.settings.address_grace), None);
+        self.require_renewal(&key, now.after(self.settings.address_grace), None);
         self.reused.insert(key);
     }
 
     /// Sets the deadline `by` for the next keepalive of a lease. If the next check of the lease is
     /// later than that deadline, the check is moved to the deadline.
-    fn must_renew(&mut self, key: &LeaseKey, by: LeaseTime, via: Option<u64>) {
+    fn require_renewal(&mut self, key: &LeaseKey, by: LeaseTime, via: Option<u64>) {
         let mut is_sooner = false;
         self.update(key, |lease| {
             let is_later = matches!(lease.next_check, NextCheck::At(later) if later > by);
-            is_sooner = lease.must_renew(by, via) && is_later;
+            is_sooner = lease.require_renewal(by, via) && is_later;
         });
         if is_sooner {
             self.leases.check_at(key, by);
         }
     }
 
-    fn grant(&mut self, now: LeaseTime, key: &LeaseKey, granted: Granted) {
-        let lease = Lease::new(now, self.leader_term, granted);
+    fn grant(&mut self, now: LeaseTime, key: &LeaseKey, grant: LeaseGrant) {
+        let lease = Lease::new(now, self.leader_term, grant);
         self.suspects += usize::from(lease.is_suspect());
         let stats = self.stats.entry(key.service.clone()).or_default();
-        stats.add(&lease.counted());
+        stats.add(&lease.stats_entry());
 
         let next_check = match lease.next(now, &self.settings) {
-            Next::Wait(next_check) => next_check,
+            NextAction::Wait(next_check) => next_check,
             _ => now,
         };
         if let Some(replaced) = self.leases.insert(key, lease, next_check) {
-            self.ended(key, &replaced);
+            self.on_removed(key, &replaced);
         }
     }
 
     fn end(&mut self, key: &LeaseKey) {
         if let Some(lease) = self.leases.remove(key) {
-            self.ended(key, &lease);
+            self.on_removed(key, &lease);
         }
     }
 
     /// Removes a lease from the statistics.
-    fn ended(&mut self, key: &LeaseKey, lease: &Lease) {
+    fn on_removed(&mut self, key: &LeaseKey, lease: &Lease) {
         self.reused.remove(key);
         self.suspects -= usize::from(lease.is_suspect());
 
         if let Some(stats) = self.stats.get_mut(&key.service) {
-            let counted = lease.counted();
+            let stats_entry = lease.stats_entry();
             if let Some(since) = lease.due() {
-                stats.remove_due(&counted.domain, since, key);
+                stats.remove_due(&stats_entry.domain, since, key);
             }
-            stats.remove(&counted);
+            stats.remove(&stats_entry);
             if stats.is_empty() {
                 self.stats.remove(&key.service);
             }
@@ -302,15 +302,15 @@ impl Leases {
             return;
         };
 
-        let before = lease.counted();
+        let before = lease.stats_entry();
         let due = lease.due();
 
         self.suspects -= usize::from(lease.is_suspect());
-        lease.enter(self.leader_term);
+        lease.enter_term(self.leader_term);
         change(lease);
         self.suspects += usize::from(lease.is_suspect());
 
-        let after = lease.counted();
+        let after = lease.stats_entry();
         if let Some(stats) = self.stats.get_mut(&key.service) {
             if let Some(since) = due {
                 stats.remove_due(&before.domain, since, key);
@@ -328,7 +328,7 @@ impl Leases {
     /// Checks the leases whose time has come. Adds suspicions and revivals to `changes`, and marks
     /// expired leases as due for removal.
     fn check_due(&mut self, now: LeaseTime, changes: &mut ExpireLeases) {
-        for _ in 0..EXAMINED_MAX {
+        for _ in 0..CHECKS_PER_TICK_MAX {
             if changes.len() >= LEASES_PER_COMMAND_MAX {
                 return;
             }
@@ -343,16 +343,16 @@ impl Leases {
                 continue;
             };
             match lease.next(now, &self.settings) {
-                Next::Wait(next_check) => self.leases.check_at(&key, next_check),
-                Next::Suspect => {
-                    self.await_answer(now, &key, |lease| lease.mark_suspect(now));
+                NextAction::Wait(next_check) => self.leases.check_at(&key, next_check),
+                NextAction::Suspect => {
+                    self.track_proposal(now, &key, |lease| lease.mark_suspect(now));
                     changes.suspect.push(key);
                 }
-                Next::Revive => {
-                    self.await_answer(now, &key, |lease| lease.mark_proposed(now));
+                NextAction::Revive => {
+                    self.track_proposal(now, &key, |lease| lease.mark_proposed(now));
                     changes.revive.push(key);
                 }
-                Next::Expire(_) => self.mark_due(now, key),
+                NextAction::Expire(_) => self.mark_due(now, key),
             }
         }
     }
@@ -368,15 +368,15 @@ impl Leases {
                 continue;
             };
             let due = stats.take_due(now, &self.settings, room);
-            if stats.is_quiet() {
+            if stats.is_idle() {
                 self.unsettled.remove(&service);
             }
 
             for key in due {
                 let lease = self.leases.get(&key);
                 let next = lease.map(|lease| lease.next(now, &self.settings));
-                self.await_answer(now, &key, |lease| lease.mark_expiring(now));
-                if let Some(Next::Expire(suspect_since)) = next {
+                self.track_proposal(now, &key, |lease| lease.mark_expiring(now));
+                if let Some(NextAction::Expire(suspect_since)) = next {
                     changes.expire.push(Expiry { key, suspect_since });
                 }
             }
@@ -391,13 +391,13 @@ impl Leases {
             return;
         };
 
-        let since = lease.fall_due(now);
+        let since = lease.mark_due(now);
         self.unsettled.insert(key.service.clone());
-        stats.add_due(lease.counted().domain, since, lease.ttl(), key);
+        stats.add_due(lease.stats_entry().domain, since, lease.ttl(), key);
     }
 
     /// Records that a change of a lease was proposed. An event will report the result.
-    fn await_answer(&mut self, now: LeaseTime, key: &LeaseKey, mark: impl FnOnce(&mut Lease)) {
+    fn track_proposal(&mut self, now: LeaseTime, key: &LeaseKey, mark: impl FnOnce(&mut Lease)) {
         self.leases.check_at(key, now.after(self.settings.retry));
         self.update(key, mark);
     }

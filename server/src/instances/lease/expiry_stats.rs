@@ -12,12 +12,12 @@ use crate::instances::lease::mass_expiry_guard::{MassExpiry, Scope, Tally};
 
 /// How a lease is counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Counted {
+pub(crate) struct StatsEntry {
     /// The failure domain in which the lease counts. `None` if its removal is expected, or already
     /// proposed.
     pub(crate) domain: Option<FailureDomain>,
     /// Whether the keepalives of the lease have stopped.
-    pub(crate) silent: bool,
+    pub(crate) stale: bool,
 }
 
 /// Failure domain: leases of one service with the same zone, whose keepalives came through the same
@@ -39,7 +39,7 @@ impl KeepaliveSource {
     /// The lease is from an earlier leader term, and has had no keepalive in this one.
     pub(crate) const NONE_IN_TERM: Self = Self(u64::MAX);
 
-    pub(crate) fn through(replica: u64) -> Self {
+    pub(crate) fn via_replica(replica: u64) -> Self {
         Self(replica)
     }
 
@@ -101,37 +101,37 @@ pub(crate) struct ExpiryStats {
 }
 
 impl ExpiryStats {
-    pub(crate) fn add(&mut self, counted: &Counted) {
+    pub(crate) fn add(&mut self, stats_entry: &StatsEntry) {
         self.leases += 1;
-        self.count(counted);
+        self.count(stats_entry);
     }
 
-    pub(crate) fn remove(&mut self, counted: &Counted) {
+    pub(crate) fn remove(&mut self, stats_entry: &StatsEntry) {
         self.leases -= 1;
-        self.discount(counted);
+        self.decrement(stats_entry);
     }
 
     /// Changes how a lease is counted. The lease must not be due.
-    pub(crate) fn replace(&mut self, before: &Counted, after: &Counted) {
-        self.discount(before);
+    pub(crate) fn replace(&mut self, before: &StatsEntry, after: &StatsEntry) {
+        self.decrement(before);
         self.count(after);
     }
 
-    fn count(&mut self, counted: &Counted) {
-        for scope in counted.domain.iter().flat_map(FailureDomain::scopes) {
+    fn count(&mut self, stats_entry: &StatsEntry) {
+        for scope in stats_entry.domain.iter().flat_map(FailureDomain::scopes) {
             let tally = self.tallies.entry(scope).or_default();
             tally.leases += 1;
-            tally.silent += u32::from(counted.silent);
+            tally.stale += u32::from(stats_entry.stale);
         }
     }
 
-    fn discount(&mut self, counted: &Counted) {
-        for scope in counted.domain.iter().flat_map(FailureDomain::scopes) {
+    fn decrement(&mut self, stats_entry: &StatsEntry) {
+        for scope in stats_entry.domain.iter().flat_map(FailureDomain::scopes) {
             let Some(tally) = self.tallies.get_mut(&scope) else {
                 continue;
             };
             tally.leases -= 1;
-            tally.silent -= u32::from(counted.silent);
+            tally.stale -= u32::from(stats_entry.stale);
             if tally.leases == 0 {
                 self.tallies.remove(&scope);
             }
@@ -193,7 +193,7 @@ impl ExpiryStats {
     }
 
     /// Whether no lease is due and no protection is active.
-    pub(crate) fn is_quiet(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.due.is_empty() && self.protections.is_empty()
     }
 
@@ -340,12 +340,12 @@ impl ExpiryStats {
                 service: service.clone(),
                 scope: scope.clone(),
                 delayed: delayed.iter().map(|(_, count)| count).sum(),
-                silent: tally.silent,
+                stale: tally.stale,
                 leases: tally.leases,
                 common: common_scopes(scope, delayed.iter().map(|(domain, _)| *domain)),
                 age: now.since(protection.since),
                 ends_in,
-                is_ending: protection.recovered_at.is_some(),
+                is_recovering: protection.recovered_at.is_some(),
             });
         }
         mass_expiries

@@ -17,7 +17,7 @@ use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
 
 /// Time in which a follower collects keepalives for one message to the leader.
-const GATHER_TIME: Duration = Duration::from_millis(20);
+const BATCH_WINDOW: Duration = Duration::from_millis(20);
 /// Capacity of the queue of messages to forward. While it is full, keepalive streams and their
 /// instances wait.
 const QUEUE_MAX: usize = 4_096;
@@ -27,11 +27,11 @@ const BATCH_MAX: usize = 10_000;
 /// instances have to use another replica.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a batch is sent to the same leader again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A message from a keepalive stream to the leader.
 #[derive(Debug)]
-pub enum Forwarded {
+pub enum ForwardRequest {
     /// Keepalives of these leases. The answer has the leases that are lost.
     Renewed(Vec<LeaseKey>, oneshot::Sender<Vec<LeaseKey>>),
     /// The keepalive stream of these leases broke.
@@ -39,11 +39,11 @@ pub enum Forwarded {
 }
 
 /// Sends to the [`Forwarder`].
-pub type ForwardSender = mpsc::Sender<Forwarded>;
+pub type ForwardSender = mpsc::Sender<ForwardRequest>;
 
 /// Forwards keepalives to the leader.
 #[derive(Debug)]
-pub struct Forwarder(mpsc::Receiver<Forwarded>);
+pub struct Forwarder(mpsc::Receiver<ForwardRequest>);
 
 pub fn forwarder() -> (ForwardSender, Forwarder) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
@@ -62,19 +62,22 @@ struct Batch {
 #[derive(Debug)]
 struct WaitingStream {
     leases: Vec<LeaseKey>,
-    answer: oneshot::Sender<Vec<LeaseKey>>,
+    response_tx: oneshot::Sender<Vec<LeaseKey>>,
 }
 
 impl Batch {
-    fn add(&mut self, forwarded: Forwarded) {
+    fn add(&mut self, forwarded: ForwardRequest) {
         match forwarded {
             // The stream has ended, so nobody waits for the answer, and its keepalives are dropped.
-            Forwarded::Renewed(_, answer) if answer.is_closed() => {}
-            Forwarded::Renewed(leases, answer) => {
+            ForwardRequest::Renewed(_, response_tx) if response_tx.is_closed() => {}
+            ForwardRequest::Renewed(leases, response_tx) => {
                 self.renewed.extend(leases.iter().cloned());
-                self.waiting.push(WaitingStream { leases, answer });
+                self.waiting.push(WaitingStream {
+                    leases,
+                    response_tx,
+                });
             }
-            Forwarded::Broken(leases) => self.broken.extend(leases),
+            ForwardRequest::Broken(leases) => self.broken.extend(leases),
         }
     }
 
@@ -82,15 +85,19 @@ impl Batch {
         self.renewed.len() + self.broken.len() >= BATCH_MAX
     }
 
-    fn answer(self, lost: &[LeaseKey]) {
+    fn respond(self, lost: &[LeaseKey]) {
         let lost: HashSet<&LeaseKey> = lost.iter().collect();
-        for WaitingStream { leases, answer } in self.waiting {
+        for WaitingStream {
+            leases,
+            response_tx,
+        } in self.waiting
+        {
             let lost_of_stream = leases
                 .into_iter()
                 .filter(|lease| lost.contains(lease))
                 .collect();
             // Sending fails only if the stream has ended, and then nobody needs the answer.
-            let _ = answer.send(lost_of_stream);
+            let _ = response_tx.send(lost_of_stream);
         }
     }
 }
@@ -102,17 +109,17 @@ impl Forwarder {
             let batch = self.gather(first).await;
             // Dropping an undelivered batch reports the failure to its streams.
             if let Some(lost) = deliver(&batch, &lessor, &handle, &peers).await {
-                batch.answer(&lost);
+                batch.respond(&lost);
             }
         }
     }
 
-    /// Collects messages for [`GATHER_TIME`], or until the batch is full.
-    async fn gather(&mut self, first: Forwarded) -> Batch {
+    /// Collects messages for [`BATCH_WINDOW`], or until the batch is full.
+    async fn gather(&mut self, first: ForwardRequest) -> Batch {
         let mut batch = Batch::default();
         batch.add(first);
 
-        let deadline = tokio::time::sleep(GATHER_TIME);
+        let deadline = tokio::time::sleep(BATCH_WINDOW);
         tokio::pin!(deadline);
         while !batch.is_full() {
             tokio::select! {
@@ -155,11 +162,11 @@ async fn deliver(
             };
 
             tokio::select! {
-                lost = ask(leader, &request, batch, lessor, handle, peers) => {
+                lost = try_deliver(leader, &request, batch, lessor, handle, peers) => {
                     if let Some(lost) = lost {
                         return lost;
                     }
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                 }
                 () = changed_from(known, &mut status) => {}
             }
@@ -173,14 +180,14 @@ async fn deliver(
 struct Leadership {
     leader: Option<u64>,
     /// Whether this replica leads and has applied all leases.
-    leads_up_to_date: bool,
+    is_caught_up_leader: bool,
 }
 
 impl Leadership {
     fn new(status: &ConsensusStatus) -> Self {
         Self {
             leader: status.leader(),
-            leads_up_to_date: status.leads_up_to_date,
+            is_caught_up_leader: status.is_caught_up_leader,
         }
     }
 }
@@ -196,7 +203,7 @@ async fn changed_from(known: Leadership, status: &mut watch::Receiver<ConsensusS
 
 /// Renews the leases here if this replica leads, else at `leader`. `None` if the batch was not
 /// accepted.
-async fn ask(
+async fn try_deliver(
     leader: Option<u64>,
     request: &ForwardKeepalivesRequest,
     batch: &Batch,
@@ -209,11 +216,11 @@ async fn ask(
         return Some(lost);
     }
 
-    let answer = peers
+    let response = peers
         .forward_keepalives(leader?, request.clone())
         .await
         .ok()?;
-    let lost = answer
+    let lost = response
         .lost
         .iter()
         .filter_map(|lease| convert::lease_key(lease).ok())

@@ -13,13 +13,13 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::state::Registry;
 
-use crate::instances::lease::forward::{ForwardSender, Forwarded};
+use crate::instances::lease::forward::{ForwardRequest, ForwardSender};
 use crate::instances::lease::lessor_task::{self, LessorTask};
 use crate::raft::handle::Handle;
 use crate::wall_clock;
 
-use self::draining::{Draining, GroupKey};
-use self::expired_instances::{ExpiredInstances, Registered};
+use self::draining::{DrainingGroups, GroupKey};
+use self::expired_instances::{ExpiredInstances, RegistrationKey};
 use self::takeovers::Takeovers;
 
 mod draining;
@@ -55,7 +55,7 @@ struct Streams {
     /// The stream on which the keepalives of each lease come.
     holders: HashMap<LeaseKey, StreamId>,
     retiring: HashSet<LeaseKey>,
-    draining: Draining,
+    draining: DrainingGroups,
     /// The instances that an operator has drained.
     drained: HashSet<LeaseKey>,
     takeovers: Takeovers,
@@ -78,13 +78,13 @@ impl Streams {
             .collect();
 
         let key = (service.name().clone(), group.clone());
-        let drain_limit_ms = service
+        let drain_timeout_ms = service
             .group(group)
             .map_or(0, |group| group.end_streams_after_ms);
-        if drain_limit_ms > 0 {
-            let drain_limit = Duration::from_millis(drain_limit_ms);
+        if drain_timeout_ms > 0 {
+            let drain_timeout = Duration::from_millis(drain_timeout_ms);
             self.draining
-                .begin(Instant::now(), key, drain_limit, leases);
+                .begin(Instant::now(), key, drain_timeout, leases);
             return false;
         }
 
@@ -214,7 +214,7 @@ impl KeepaliveStreams {
 
     /// Whether this instance was removed because its keepalives stopped. Only the latest removals
     /// since the start of this replica are known.
-    pub fn has_expired(&self, instance: &Registered<'_>) -> bool {
+    pub fn has_expired(&self, instance: &RegistrationKey<'_>) -> bool {
         self.streams().expired.contains(instance)
     }
 
@@ -324,8 +324,8 @@ impl KeepaliveStreams {
 
     /// Remaining time in which the instances of a draining group may stay; `None` if the group does
     /// not drain.
-    pub fn drain_left(&self, group: &GroupKey) -> Option<Duration> {
-        self.streams().draining.left(Instant::now(), group)
+    pub fn drain_remaining(&self, group: &GroupKey) -> Option<Duration> {
+        self.streams().draining.remaining(Instant::now(), group)
     }
 
     pub fn end_drain(&self, group: &GroupKey) {
@@ -380,10 +380,10 @@ impl KeepaliveStreams {
         }
 
         // This replica cannot answer as the leader, so the keepalives are forwarded.
-        let (answer, answered) = oneshot::channel();
-        let forwarded = Forwarded::Renewed(leases, answer);
+        let (response_tx, response_rx) = oneshot::channel();
+        let forwarded = ForwardRequest::Renewed(leases, response_tx);
         self.forwarder.send(forwarded).await.map_err(|_| NoLeader)?;
-        answered.await.map_err(|_| NoLeader)
+        response_rx.await.map_err(|_| NoLeader)
     }
 
     /// Tells the leader that the keepalive stream of these leases broke.
@@ -403,7 +403,11 @@ impl KeepaliveStreams {
 
         // If the queue is full, the report is dropped. The leases then still expire, but by their
         // TTL instead of the shorter deadline of a broken stream.
-        if self.forwarder.try_send(Forwarded::Broken(leases)).is_err() {
+        if self
+            .forwarder
+            .try_send(ForwardRequest::Broken(leases))
+            .is_err()
+        {
             warn!("too many keepalives wait to be forwarded; broken streams were not reported");
         }
     }

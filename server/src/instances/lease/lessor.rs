@@ -9,7 +9,7 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
 
 use super::expiry::LEASES_PER_COMMAND_MAX;
-use super::state::Silence;
+use super::state::Staleness;
 use super::{LeaseClock, LeaseSettings, Leases};
 use crate::instances::lease::mass_expiry_guard::MassExpiry;
 
@@ -21,14 +21,14 @@ pub struct Lessor {
     leases: Leases,
     /// The term in which this replica leads.
     leading: Option<u64>,
-    /// Number of calls of [`Lessor::propose`] in a row that were not [`ON_TIME`].
+    /// Number of calls of [`Lessor::propose`] in a row that were not [`LATE_STEP_THRESHOLD`].
     late_steps: u32,
 }
 
 /// A longer time between two calls means that the process did not run. Keepalives may wait in its
 /// sockets, so nothing expires in this call. The limit is 1.5 times
 /// [`crate::instances::lease::lessor_task::CHECK_INTERVAL`].
-const ON_TIME: Duration = Duration::from_millis(150);
+const LATE_STEP_THRESHOLD: Duration = Duration::from_millis(150);
 
 /// After this number of late calls in a row, about ten seconds, the machine counts as slow. Then
 /// leases expire again.
@@ -64,8 +64,8 @@ impl Lessor {
         }
         self.leading = term;
         match term {
-            Some(term) => self.leases.lead(self.clock.now(), term),
-            None => self.leases.follow(),
+            Some(term) => self.leases.become_leader(self.clock.now(), term),
+            None => self.leases.become_follower(),
         }
     }
 
@@ -76,7 +76,7 @@ impl Lessor {
     /// leader.
     pub fn on_not_serving(&mut self) {
         if let Some(term) = self.leading {
-            self.leases.lead(self.clock.now(), term);
+            self.leases.become_leader(self.clock.now(), term);
         }
     }
 
@@ -102,7 +102,7 @@ impl Lessor {
     pub fn propose(&mut self, elapsed: Duration) -> Option<Command> {
         let now = self.clock.advance(elapsed);
 
-        self.late_steps = if elapsed > ON_TIME {
+        self.late_steps = if elapsed > LATE_STEP_THRESHOLD {
             self.late_steps.saturating_add(1)
         } else {
             0
@@ -130,8 +130,8 @@ impl Lessor {
     }
 
     /// Describes the missing keepalives of a lease. `None` if the lease does not exist.
-    pub(crate) fn silence(&self, key: &LeaseKey) -> Option<Silence> {
-        self.leases.silence(self.clock.now(), key)
+    pub(crate) fn staleness(&self, key: &LeaseKey) -> Option<Staleness> {
+        self.leases.staleness(self.clock.now(), key)
     }
 
     /// Numbers of leases, and of SUSPECT leases.

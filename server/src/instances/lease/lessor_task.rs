@@ -26,7 +26,7 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time until the next check if the last command had the maximum size. Other changes are made in
 /// between.
-pub const REST_INTERVAL: Duration = Duration::from_millis(5);
+pub const BACKLOG_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of instances, or of protections, that are logged after one check.
 const LOGGED_MAX: usize = 8;
@@ -66,7 +66,7 @@ impl LessorTask {
     }
 
     pub fn role_changed(&self, status: &ConsensusStatus) {
-        let term = status.leads_up_to_date.then_some(status.term);
+        let term = status.is_caught_up_leader.then_some(status.term);
         self.lock().set_leader_term(term);
     }
 
@@ -151,7 +151,7 @@ impl LessorTask {
                 self.log_reasons(changes);
             }
             if Lessor::may_have_more(&command) {
-                ticks.reset_after(REST_INTERVAL);
+                ticks.reset_after(BACKLOG_INTERVAL);
             }
 
             let handle = handle.clone();
@@ -172,13 +172,13 @@ impl LessorTask {
         }
 
         for key in &changes.suspect {
-            self.log_silence(
+            self.log_staleness(
                 key,
                 "keepalives missed: proposing that the lease is suspect",
             );
         }
         for expiry in &changes.expire {
-            self.log_silence(
+            self.log_staleness(
                 &expiry.key,
                 "no keepalive within the TTL: proposing the removal",
             );
@@ -188,18 +188,18 @@ impl LessorTask {
         }
     }
 
-    fn log_silence(&self, key: &LeaseKey, message: &str) {
-        let Some(silence) = self.lock().silence(key) else {
+    fn log_staleness(&self, key: &LeaseKey, message: &str) {
+        let Some(staleness) = self.lock().staleness(key) else {
             return;
         };
         debug!(
             service = %key.service,
             instance = %key.instance,
             lease = %key.lease,
-            silent_ms = silence.duration.as_millis(),
-            ttl_ms = silence.ttl.as_millis(),
-            via_replica = silence.via,
-            missed_grace = silence.missed_grace,
+            silent_ms = staleness.duration.as_millis(),
+            ttl_ms = staleness.ttl.as_millis(),
+            via_replica = staleness.via,
+            missed_grace = staleness.missed_grace,
             "{message}"
         );
     }
@@ -305,8 +305,8 @@ fn log_protections(
     let key = |expiry: MassExpiry| ((expiry.service.clone(), expiry.scope.clone()), expiry);
     let active: BTreeMap<_, _> = active.into_iter().map(key).collect();
 
-    let began = active.iter().filter(|(key, _)| !known.contains_key(key));
-    for (_, expiry) in began.take(LOGGED_MAX) {
+    let started = active.iter().filter(|(key, _)| !known.contains_key(key));
+    for (_, expiry) in started.take(LOGGED_MAX) {
         warn!(service = %expiry.service, delayed = expiry.delayed, reason = %expiry.reason(), "removals are delayed");
     }
 

@@ -8,9 +8,9 @@ use trimtab_registry::name::{ServiceName, Zone};
 
 use super::LeaseSettings;
 
-/// One replica's leases are protected only if at least 1 / `REPLICA_PART_OF_SERVICE` of the
+/// One replica's leases are protected only if at least 1 / `REPLICA_SCOPE_DIVISOR` of the
 /// service's leases are silent among them. A replica may have only a few leases of a large service.
-const REPLICA_PART_OF_SERVICE: u64 = 4;
+const REPLICA_SCOPE_DIVISOR: u64 = 4;
 
 /// A set of instances that may be lost together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,7 +31,7 @@ pub(crate) struct Tally {
     /// All leases, without those of draining instances.
     pub(crate) leases: u32,
     /// Leases whose keepalives stopped.
-    pub(crate) silent: u32,
+    pub(crate) stale: u32,
 }
 
 impl Tally {
@@ -43,12 +43,12 @@ impl Tally {
         service: Tally,
         settings: &LeaseSettings,
     ) -> bool {
-        let silent = u64::from(self.silent);
+        let stale = u64::from(self.stale);
         let leases = u64::from(self.leases);
         let by_replica = matches!(scope, Scope::Replica(_) | Scope::NoKeepaliveInTerm);
-        self.silent >= settings.mass_expiry_min
-            && silent * 100 > leases * u64::from(settings.mass_expiry_percent)
-            && (!by_replica || silent * REPLICA_PART_OF_SERVICE >= u64::from(service.leases))
+        self.stale >= settings.mass_expiry_min
+            && stale * 100 > leases * u64::from(settings.mass_expiry_percent)
+            && (!by_replica || stale * REPLICA_SCOPE_DIVISOR >= u64::from(service.leases))
     }
 }
 
@@ -61,7 +61,7 @@ pub struct MassExpiry {
     /// Leases whose removal is delayed.
     pub delayed: usize,
     /// Leases whose keepalives stopped.
-    pub silent: u32,
+    pub stale: u32,
     /// All leases in the scope, without those of draining instances.
     pub leases: u32,
     /// Other scopes that all delayed leases share.
@@ -70,7 +70,7 @@ pub struct MassExpiry {
     /// Maximum time until the protection ends.
     pub ends_in: Duration,
     /// Whether enough instances send keepalives again. The others have one more TTL to do so.
-    pub is_ending: bool,
+    pub is_recovering: bool,
 }
 
 impl MassExpiry {
@@ -96,7 +96,7 @@ impl MassExpiry {
     pub fn reason(&self) -> String {
         let mut reason = format!(
             "{} of {} instances{} stopped sending keepalives at once",
-            self.silent,
+            self.stale,
             self.leases,
             scope_text(&self.scope)
         );
@@ -107,7 +107,7 @@ impl MassExpiry {
             });
             reason.push_str(&scope_text(scope));
         }
-        if self.is_ending {
+        if self.is_recovering {
             reason.push_str("; some send keepalives again, and the others get more time");
         }
 

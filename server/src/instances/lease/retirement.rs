@@ -27,12 +27,12 @@ pub(crate) async fn end_drains(keepalives: Arc<KeepaliveStreams>, collector: Arc
             let (service, name) = &group;
             let callers = collector.collect(slice::from_ref(service)).await;
             let is_idle = callers.is_idle(service, name);
-            let is_time_over = || {
+            let has_timed_out = || {
                 keepalives
-                    .drain_left(&group)
-                    .is_some_and(|left| left.is_zero())
+                    .drain_remaining(&group)
+                    .is_some_and(|remaining| remaining.is_zero())
             };
-            if is_idle || is_time_over() {
+            if is_idle || has_timed_out() {
                 info!(%service, group = %name, is_idle, "the instances of a group stop");
                 keepalives.end_drain(&group);
             }

@@ -7,7 +7,7 @@ use trimtab_registry::revision::Revision;
 
 use super::LeaseSettings;
 use super::clock::LeaseTime;
-use crate::instances::lease::expiry_stats::{Counted, FailureDomain, KeepaliveSource};
+use crate::instances::lease::expiry_stats::{FailureDomain, KeepaliveSource, StatsEntry};
 
 /// A period in which this replica leads or follows without a change.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,7 +21,7 @@ pub(crate) struct LeaderTerm {
 
 /// The properties of a new lease.
 #[derive(Clone, Debug)]
-pub(crate) struct Granted {
+pub(crate) struct LeaseGrant {
     pub(crate) ttl: Duration,
     pub(crate) zone: Zone,
     pub(crate) leaving: bool,
@@ -63,12 +63,12 @@ struct LeaseFlags {
     /// The removal of the lease was proposed, and no keepalive has come since.
     expiring: bool,
     /// The last proposal without a result.
-    proposed: Option<Proposed>,
+    proposed: Option<Proposal>,
 }
 
 /// A proposal to change the state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Proposed {
+struct Proposal {
     at: LeaseTime,
     /// Whether a keepalive has come since the proposal.
     renewed: bool,
@@ -82,7 +82,7 @@ pub(crate) enum NextCheck {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextAction {
     /// No change before this time.
     Wait(LeaseTime),
     /// The lease becomes SUSPECT.
@@ -95,7 +95,7 @@ pub(crate) enum Next {
 
 /// The missing keepalives of a lease. The debug log gives them as the reason for a decision.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Silence {
+pub(crate) struct Staleness {
     /// Time since the lease was last renewed.
     pub(crate) duration: Duration,
     pub(crate) ttl: Duration,
@@ -108,19 +108,19 @@ pub(crate) struct Silence {
 
 impl Lease {
     /// Creates a lease that counts as renewed `now`.
-    pub(crate) fn new(now: LeaseTime, leader_term: LeaderTerm, granted: Granted) -> Self {
+    pub(crate) fn new(now: LeaseTime, leader_term: LeaderTerm, grant: LeaseGrant) -> Self {
         let mut lease = Self {
-            ttl_ms: u32::try_from(granted.ttl.as_millis()).unwrap_or(u32::MAX),
+            ttl_ms: u32::try_from(grant.ttl.as_millis()).unwrap_or(u32::MAX),
             leader_term: leader_term.number,
             renewed: now,
             source: KeepaliveSource::NONE_YET,
-            zone: granted.zone,
+            zone: grant.zone,
             flags: None,
             next_check: NextCheck::Due,
         };
         lease.set_flag(|flags| {
-            flags.leaving = granted.leaving;
-            flags.suspect_since = granted.suspect_since;
+            flags.leaving = grant.leaving;
+            flags.suspect_since = grant.suspect_since;
         });
         lease
     }
@@ -141,7 +141,7 @@ impl Lease {
 
     /// Whether the keepalives of the lease have stopped: it is SUSPECT or SUSPECT was proposed, and
     /// no keepalive has come since.
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         let flags = self.flags();
         flags.suspect_pending || (flags.suspect_since.is_some() && !flags.returned)
     }
@@ -155,8 +155,8 @@ impl Lease {
         Duration::from_millis(u64::from(self.ttl_ms))
     }
 
-    pub(crate) fn silence(&self, now: LeaseTime) -> Silence {
-        Silence {
+    pub(crate) fn staleness(&self, now: LeaseTime) -> Staleness {
+        Staleness {
             duration: now.since(self.renewed),
             ttl: self.ttl(),
             via: self.source.replica(),
@@ -177,35 +177,35 @@ impl Lease {
     }
 
     /// Marks the lease as due for removal. Returns the time since which it is due.
-    pub(crate) fn fall_due(&mut self, now: LeaseTime) -> LeaseTime {
+    pub(crate) fn mark_due(&mut self, now: LeaseTime) -> LeaseTime {
         let since = self.flags().due.unwrap_or(now);
         self.set_flag(|flags| flags.due = Some(since));
         since
     }
 
     /// How mass-expiry protection counts the lease.
-    pub(crate) fn counted(&self) -> Counted {
+    pub(crate) fn stats_entry(&self) -> StatsEntry {
         let flags = self.flags();
         let is_counted = !flags.leaving && !flags.expiring;
         let domain = is_counted.then(|| FailureDomain {
             zone: self.zone.clone(),
             source: self.source,
         });
-        let silent = self.is_silent();
-        Counted { domain, silent }
+        let stale = self.is_stale();
+        StatsEntry { domain, stale }
     }
 
     /// Whether a keepalive through replica `via` changes only the time of the last keepalive.
     pub(crate) fn is_steady(&self, leader_term: LeaderTerm, via: u64) -> bool {
         self.leader_term == leader_term.number
-            && self.source == KeepaliveSource::through(via)
-            && !self.is_silent()
+            && self.source == KeepaliveSource::via_replica(via)
+            && !self.is_stale()
             && !self.is_expiring()
     }
 
     /// Resets what an earlier leader term set, and counts the lease as renewed at the start of this
     /// term. This method must be called before each change of the lease.
-    pub(crate) fn enter(&mut self, leader_term: LeaderTerm) {
+    pub(crate) fn enter_term(&mut self, leader_term: LeaderTerm) {
         if self.leader_term != leader_term.number {
             self.leader_term = leader_term.number;
             self.renewed = self.renewed.max(leader_term.since);
@@ -221,7 +221,7 @@ impl Lease {
 
     pub(crate) fn renew(&mut self, now: LeaseTime, via: u64) {
         self.renewed = now;
-        self.source = KeepaliveSource::through(via);
+        self.source = KeepaliveSource::via_replica(via);
         if self.flags.is_some() {
             self.set_flag(|flags| {
                 flags.renew_by = None;
@@ -238,7 +238,7 @@ impl Lease {
 
     /// Sets a deadline for the next keepalive. If `via` is set and the last keepalive came through
     /// another replica, nothing changes. Returns whether the deadline was set.
-    pub(crate) fn must_renew(&mut self, by: LeaseTime, via: Option<u64>) -> bool {
+    pub(crate) fn require_renewal(&mut self, by: LeaseTime, via: Option<u64>) -> bool {
         let source = self.source.replica();
         let elsewhere = via.is_some() && source.is_some() && source != via;
         if !elsewhere {
@@ -250,7 +250,7 @@ impl Lease {
     }
 
     pub(crate) fn mark_proposed(&mut self, now: LeaseTime) {
-        let proposed = Proposed {
+        let proposed = Proposal {
             at: now,
             renewed: false,
         };
@@ -267,7 +267,7 @@ impl Lease {
         self.set_flag(|flags| flags.expiring = true);
     }
 
-    pub(crate) fn suspected(&mut self, since: Revision) {
+    pub(crate) fn on_suspected(&mut self, since: Revision) {
         self.set_flag(|flags| {
             flags.suspect_since = Some(since);
             flags.returned = flags
@@ -278,7 +278,7 @@ impl Lease {
         });
     }
 
-    pub(crate) fn revived(&mut self) {
+    pub(crate) fn on_revived(&mut self) {
         self.set_flag(|flags| {
             flags.suspect_since = None;
             flags.returned = false;
@@ -287,36 +287,36 @@ impl Lease {
         });
     }
 
-    pub(crate) fn leaves(&mut self, leaving: bool) {
+    pub(crate) fn set_leaving(&mut self, leaving: bool) {
         self.set_flag(|flags| flags.leaving = leaving);
     }
 
     /// The next change, as of `now`.
-    pub(crate) fn next(&self, now: LeaseTime, settings: &LeaseSettings) -> Next {
+    pub(crate) fn next(&self, now: LeaseTime, settings: &LeaseSettings) -> NextAction {
         let flags = self.flags();
         // Nothing new is decided while a proposal is on its way. If the proposal has no result
         // within `retry`, the lease is judged again.
         if let Some(proposed) = flags.proposed {
-            let answer_by = proposed.at.after(settings.retry);
-            if answer_by > now {
-                return Next::Wait(answer_by);
+            let retry_at = proposed.at.after(settings.retry);
+            if retry_at > now {
+                return NextAction::Wait(retry_at);
             }
         }
 
         let (deadline, at_deadline) = match flags.suspect_since {
-            Some(_) if flags.returned => return Next::Revive,
+            Some(_) if flags.returned => return NextAction::Revive,
             Some(since) => {
                 let expires_at = self.renewed.after(self.ttl());
-                (expires_at, Next::Expire(since))
+                (expires_at, NextAction::Expire(since))
             }
             None => {
-                let silent_at = self.renewed.after(self.ttl() * 2 / 3);
-                let deadline = flags.renew_by.map_or(silent_at, |by| by.min(silent_at));
-                (deadline, Next::Suspect)
+                let suspect_at = self.renewed.after(self.ttl() * 2 / 3);
+                let deadline = flags.renew_by.map_or(suspect_at, |by| by.min(suspect_at));
+                (deadline, NextAction::Suspect)
             }
         };
         if deadline > now {
-            Next::Wait(deadline)
+            NextAction::Wait(deadline)
         } else {
             at_deadline
         }

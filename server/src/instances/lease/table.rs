@@ -12,7 +12,7 @@ use super::clock::LeaseTime;
 use crate::instances::lease::state::{Lease, NextCheck};
 
 /// Minimum number of outdated checks before they are removed.
-const OUTDATED_MAX: usize = 1_024;
+const STALE_CHECKS_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
@@ -57,7 +57,7 @@ impl LeaseTable {
         // Thousands of leases may have ended together.
         if self.leases.len() < self.leases.capacity() / 4 {
             self.leases.shrink_to(2 * self.leases.len());
-            self.remove_outdated_checks();
+            self.remove_stale_checks();
         }
         Some(lease)
     }
@@ -72,8 +72,8 @@ impl LeaseTable {
 
     fn add_check(&mut self, key: &LeaseKey, check: LeaseTime) {
         self.checks.push(Reverse((check, key.clone())));
-        if self.checks.len() > 2 * self.leases.len() + OUTDATED_MAX {
-            self.remove_outdated_checks();
+        if self.checks.len() > 2 * self.leases.len() + STALE_CHECKS_MAX {
+            self.remove_stale_checks();
         }
     }
 
@@ -99,7 +99,7 @@ impl LeaseTable {
 
     /// Leaves one check for each lease. Equal checks of a lease are all current, so a filter could
     /// leave them all.
-    fn remove_outdated_checks(&mut self) {
+    fn remove_stale_checks(&mut self) {
         let leases = self.leases.iter();
         let checks = leases.filter_map(|(key, lease)| match lease.next_check {
             NextCheck::At(check) => Some(Reverse((check, key.clone()))),
@@ -139,7 +139,7 @@ mod tests {
     use trimtab_registry::revision::Revision;
 
     use super::*;
-    use crate::instances::lease::state::{Granted, LeaderTerm};
+    use crate::instances::lease::state::{LeaderTerm, LeaseGrant};
 
     /// Otherwise each new check would visit all of them.
     #[test]
@@ -149,18 +149,18 @@ mod tests {
             instance: InstanceId::parse("a").expect("valid"),
             lease: Revision(1),
         };
-        let granted = Granted {
+        let grant = LeaseGrant {
             ttl: Duration::from_secs(3),
             zone: Zone::parse("").expect("valid"),
             leaving: false,
             suspect_since: None,
         };
         let (mut table, now) = (LeaseTable::default(), LeaseTime::default());
-        table.insert(&key, Lease::new(now, LeaderTerm::default(), granted), now);
-        for _ in 0..3 * OUTDATED_MAX {
+        table.insert(&key, Lease::new(now, LeaderTerm::default(), grant), now);
+        for _ in 0..3 * STALE_CHECKS_MAX {
             table.check_at(&key, now);
         }
-        assert!(table.checks.len() <= OUTDATED_MAX + 2);
+        assert!(table.checks.len() <= STALE_CHECKS_MAX + 2);
         assert_eq!(table.take_check(now), Some(key));
     }
 }

@@ -17,7 +17,7 @@ use trimtab_registry::text::Identity;
 
 use super::expiry::LEASES_PER_COMMAND_MAX;
 use super::{LeaseSettings, LeaseTime, Leases, Lessor};
-use crate::instances::lease::lessor_task::REST_INTERVAL;
+use crate::instances::lease::lessor_task::BACKLOG_INTERVAL;
 use crate::instances::lease::mass_expiry_guard::{MassExpiry, Scope};
 
 mod address;
@@ -31,23 +31,23 @@ const HOLD: Duration = Duration::from_secs(60);
 const STEP: Duration = Duration::from_millis(100);
 
 /// Runs one check of the lessor and applies its commands, as `LessorTask` does.
-fn step(judge: &mut Lessor, registry: &mut Registry) {
+fn step(lessor: &mut Lessor, registry: &mut Registry) {
     let mut elapsed = STEP;
-    while let Some(command) = judge.propose(elapsed) {
+    while let Some(command) = lessor.propose(elapsed) {
         let at = Position {
             index: registry.applied().index + 1,
             term: TERM,
         };
-        judge.on_applied(&registry.apply(at, &command).events);
+        lessor.on_applied(&registry.apply(at, &command).events);
         if !Lessor::may_have_more(&command) {
             break;
         }
-        elapsed = REST_INTERVAL;
+        elapsed = BACKLOG_INTERVAL;
     }
 }
 
 /// The replica through which keepalives come by default.
-const HERE: u64 = 1;
+const LOCAL_REPLICA: u64 = 1;
 
 /// The leases of a leader, and the registry to which its commands are applied.
 struct Leader {
@@ -86,7 +86,7 @@ impl Leader {
             mass_expiry_hold: HOLD,
             ..LeaseSettings::default()
         });
-        leases.lead(LeaseTime::default(), TERM);
+        leases.become_leader(LeaseTime::default(), TERM);
         Self {
             leases,
             registry: Registry::new(),
@@ -132,17 +132,17 @@ impl Leader {
         instance.unwrap().lease_key(&service)
     }
 
-    fn pass(&mut self, duration: Duration) {
+    fn advance(&mut self, duration: Duration) {
         self.now = self.now.after(duration);
     }
 
     fn renew(&mut self, keys: &[LeaseKey]) {
-        assert_eq!(self.leases.renew(self.now, HERE, keys), Vec::new());
+        assert_eq!(self.leases.renew(self.now, LOCAL_REPLICA, keys), Vec::new());
     }
 
     fn propose(&mut self) -> Option<ExpireLeases> {
         match self.leases.propose(self.now)? {
-            Command::ExpireLeases(judged) => Some(judged),
+            Command::ExpireLeases(proposal) => Some(proposal),
             other => panic!("not a judgement: {other:?}"),
         }
     }
@@ -151,10 +151,10 @@ impl Leader {
     /// became due is removed one check later.
     fn settle(&mut self) {
         for _ in 0..2 {
-            while let Some(judged) = self.propose() {
-                self.apply(&Command::ExpireLeases(judged));
+            while let Some(proposal) = self.propose() {
+                self.apply(&Command::ExpireLeases(proposal));
             }
-            self.pass(Duration::from_nanos(1));
+            self.advance(Duration::from_nanos(1));
         }
     }
 
@@ -189,7 +189,7 @@ fn lease_with_keepalives_stays_ready() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     for _ in 0..100 {
-        leader.pass(TTL / 3);
+        leader.advance(TTL / 3);
         leader.renew(std::slice::from_ref(&key));
         leader.settle();
         assert_eq!(leader.status(&key), Some(Status::Ready));
@@ -200,20 +200,20 @@ fn lease_with_keepalives_stays_ready() {
 fn silent_lease_is_suspect_at_two_thirds_of_the_ttl_and_expires_at_the_ttl() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
-    leader.pass(TTL / 3);
+    leader.advance(TTL / 3);
     leader.renew(std::slice::from_ref(&key));
 
-    leader.pass(TTL * 2 / 3 - Duration::from_millis(1));
+    leader.advance(TTL * 2 / 3 - Duration::from_millis(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
-    leader.pass(Duration::from_millis(1));
+    leader.advance(Duration::from_millis(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
 
-    leader.pass(TTL / 3 - Duration::from_millis(1));
+    leader.advance(TTL / 3 - Duration::from_millis(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
-    leader.pass(Duration::from_millis(1));
+    leader.advance(Duration::from_millis(1));
     leader.settle();
     assert_eq!(leader.status(&key), None);
     assert!(leader.leases.is_empty());
@@ -223,23 +223,23 @@ fn silent_lease_is_suspect_at_two_thirds_of_the_ttl_and_expires_at_the_ttl() {
 fn only_suspect_instances_are_removed() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
-    leader.pass(TTL * 10);
-    let judged = leader.propose().unwrap();
-    assert_eq!(judged.suspect, vec![key]);
-    assert!(judged.expire.is_empty());
+    leader.advance(TTL * 10);
+    let proposal = leader.propose().unwrap();
+    assert_eq!(proposal.suspect, vec![key]);
+    assert!(proposal.expire.is_empty());
 }
 
 #[test]
 fn keepalive_ends_suspect() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
     leader.renew(std::slice::from_ref(&key));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
 }
@@ -248,10 +248,10 @@ fn keepalive_ends_suspect() {
 fn keepalive_during_the_proposal_of_suspect_ends_it() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
-    leader.pass(TTL * 2 / 3);
-    let judged = leader.propose().unwrap();
+    leader.advance(TTL * 2 / 3);
+    let proposal = leader.propose().unwrap();
     leader.renew(std::slice::from_ref(&key));
-    leader.apply(&Command::ExpireLeases(judged));
+    leader.apply(&Command::ExpireLeases(proposal));
     assert_eq!(leader.status(&key), Some(Status::Suspect));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
@@ -264,15 +264,15 @@ fn lease_of_a_broken_stream_is_suspect_within_a_second() {
     leader.renew(std::slice::from_ref(&key));
     leader
         .leases
-        .on_stream_closed(leader.now, HERE, std::slice::from_ref(&key));
+        .on_stream_closed(leader.now, LOCAL_REPLICA, std::slice::from_ref(&key));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
-    leader.pass(Duration::from_millis(500));
+    leader.advance(Duration::from_millis(500));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
 
     // The TTL still counts from the last keepalive.
-    leader.pass(TTL - Duration::from_millis(500));
+    leader.advance(TTL - Duration::from_millis(500));
     leader.settle();
     assert_eq!(leader.status(&key), None);
 }
@@ -283,8 +283,10 @@ fn time_counts_from_the_first_of_several_broken_streams() {
     let key = leader.register("catalog", "a");
     for _ in 0..5 {
         let keys = std::slice::from_ref(&key);
-        leader.leases.on_stream_closed(leader.now, HERE, keys);
-        leader.pass(Duration::from_millis(100));
+        leader
+            .leases
+            .on_stream_closed(leader.now, LOCAL_REPLICA, keys);
+        leader.advance(Duration::from_millis(100));
     }
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
@@ -296,9 +298,9 @@ fn new_leader_ignores_broken_streams_of_leases_without_keepalives() {
     let key = leader.register("catalog", "a");
     let keys = std::slice::from_ref(&key);
     leader.leases.renew(leader.now, 1, keys);
-    leader.leases.lead(leader.now, TERM);
+    leader.leases.become_leader(leader.now, TERM);
     leader.leases.on_stream_closed(leader.now, 2, keys);
-    leader.pass(Duration::from_millis(500));
+    leader.advance(Duration::from_millis(500));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
 }
@@ -309,10 +311,10 @@ fn keepalive_after_a_broken_stream_keeps_the_lease_ready() {
     let key = leader.register("catalog", "a");
     leader
         .leases
-        .on_stream_closed(leader.now, HERE, std::slice::from_ref(&key));
-    leader.pass(Duration::from_millis(300));
+        .on_stream_closed(leader.now, LOCAL_REPLICA, std::slice::from_ref(&key));
+    leader.advance(Duration::from_millis(300));
     leader.renew(std::slice::from_ref(&key));
-    leader.pass(Duration::from_secs(1));
+    leader.advance(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
 }
@@ -325,12 +327,12 @@ fn broken_stream_is_ignored_after_the_lease_moved_to_another_replica() {
     leader.leases.renew(leader.now, 1, keys);
     leader.leases.renew(leader.now, 2, keys);
     leader.leases.on_stream_closed(leader.now, 1, keys);
-    leader.pass(Duration::from_secs(1));
+    leader.advance(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
 
     leader.leases.on_stream_closed(leader.now, 2, keys);
-    leader.pass(Duration::from_secs(1));
+    leader.advance(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
 }
@@ -339,18 +341,18 @@ fn broken_stream_is_ignored_after_the_lease_moved_to_another_replica() {
 fn new_leader_grants_one_whole_ttl() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 2);
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     leader.settle();
-    leader.leases.follow();
-    leader.pass(TTL * 5);
+    leader.leases.become_follower();
+    leader.advance(TTL * 5);
     leader.settle();
     assert_eq!(leader.left(&keys), 2, "a follower judges nobody");
 
-    leader.leases.lead(leader.now, TERM);
-    leader.pass(TTL - Duration::from_millis(1));
+    leader.leases.become_leader(leader.now, TERM);
+    leader.advance(TTL - Duration::from_millis(1));
     leader.settle();
     assert_eq!(leader.left(&keys), 2);
-    leader.pass(Duration::from_millis(1));
+    leader.advance(Duration::from_millis(1));
     leader.settle();
     assert_eq!(leader.left(&keys), 0);
 }
@@ -359,16 +361,18 @@ fn new_leader_grants_one_whole_ttl() {
 fn new_leader_has_no_state_of_its_last_term() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 4);
-    leader.leases.on_stream_closed(leader.now, HERE, &keys[..1]);
-    leader.pass(TTL * 2 / 3);
+    leader
+        .leases
+        .on_stream_closed(leader.now, LOCAL_REPLICA, &keys[..1]);
+    leader.advance(TTL * 2 / 3);
     leader.settle();
-    leader.pass(TTL / 3);
+    leader.advance(TTL / 3);
     leader.settle();
     assert_eq!(leader.mass_expiries().len(), 1);
 
-    leader.leases.lead(leader.now, TERM);
+    leader.leases.become_leader(leader.now, TERM);
     assert!(leader.mass_expiries().is_empty());
-    leader.pass(TTL - Duration::from_millis(1));
+    leader.advance(TTL - Duration::from_millis(1));
     leader.settle();
     assert_eq!(leader.left(&keys), 4);
     leader.renew(&keys);
@@ -386,7 +390,7 @@ fn unknown_and_replaced_leases_are_lost() {
     let new = leader.register("catalog", "a");
     let lost = leader
         .leases
-        .renew(leader.now, HERE, &[old.clone(), new.clone()]);
+        .renew(leader.now, LOCAL_REPLICA, &[old.clone(), new.clone()]);
     assert_eq!(lost, vec![old]);
     assert_eq!(leader.leases.len(), 1);
     assert_eq!(leader.status(&new), Some(Status::Ready));
@@ -396,12 +400,12 @@ fn unknown_and_replaced_leases_are_lost() {
 fn lost_proposal_is_repeated() {
     let mut leader = Leader::new();
     leader.register("catalog", "a");
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     let first = leader.propose().unwrap();
     assert!(leader.propose().is_none());
-    leader.pass(Duration::from_millis(1_999));
+    leader.advance(Duration::from_millis(1_999));
     assert!(leader.propose().is_none());
-    leader.pass(Duration::from_millis(1));
+    leader.advance(Duration::from_millis(1));
     assert_eq!(leader.propose().unwrap(), first);
 }
 
@@ -409,7 +413,7 @@ fn lost_proposal_is_repeated() {
 fn leases_per_command_are_limited() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", LEASES_PER_COMMAND_MAX + 10);
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     let first = leader.propose().unwrap();
     assert_eq!(first.len(), LEASES_PER_COMMAND_MAX);
     let second = leader.propose().unwrap();
@@ -421,7 +425,7 @@ fn leases_per_command_are_limited() {
 fn leases_are_rebuilt_from_a_registry() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 3);
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     leader.renew(&keys[1..]);
     leader.settle();
     assert_eq!(leader.status(&keys[0]), Some(Status::Suspect));
@@ -432,7 +436,7 @@ fn leases_are_rebuilt_from_a_registry() {
     leader.renew(&keys);
     leader.settle();
     assert_eq!(leader.status(&keys[0]), Some(Status::Ready));
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     leader.settle();
     assert!(
         keys.iter()
@@ -444,9 +448,9 @@ fn leases_are_rebuilt_from_a_registry() {
 fn ended_leases_are_removed() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 5);
-    leader.pass(TTL * 2 / 3);
+    leader.advance(TTL * 2 / 3);
     leader.settle();
-    leader.pass(TTL / 3);
+    leader.advance(TTL / 3);
     leader.settle();
     assert_eq!(leader.mass_expiries().len(), 1);
     for key in keys {

@@ -23,7 +23,7 @@ use crate::cluster::Cluster;
 use crate::convert;
 use crate::errors::{from_invalid, from_rejection, unexpected_outcome};
 use crate::instances::Instances;
-use crate::instances::sources::{Ended, StreamKey};
+use crate::instances::sources::{CloseReason, StreamKey};
 use crate::wall_clock;
 
 /// Writes for one stream.
@@ -57,7 +57,7 @@ impl SourceWriter {
         let registry = self.cluster.raft.registry();
         let kept: BTreeSet<String> = kept.services.into_iter().collect();
         let others: Vec<String> = registry
-            .services_of(&self.key.source)
+            .services_for_source(&self.key.source)
             .map(|service| service.name().to_string())
             .filter(|name| !kept.contains(name))
             .collect();
@@ -76,7 +76,7 @@ impl SourceWriter {
     async fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
         let lock = || {
             let lock = self.instances.sources.write_lock(&self.key);
-            lock.map_err(|reason| ended(&self.cluster, reason))
+            lock.map_err(|reason| close_status(&self.cluster, reason))
         };
         let guard = lock()?.lock_owned().await;
 
@@ -93,8 +93,8 @@ impl SourceWriter {
         let service = match convert::new_service(&result.service) {
             Ok(service) => service,
             Err(invalid) => {
-                let refuse = |wire| refused(&id_of(wire), &invalid);
-                result.rejected = set.instances.iter().map(refuse).collect();
+                let reject = |wire| rejected_instance(&id_of(wire), &invalid);
+                result.rejected = set.instances.iter().map(reject).collect();
                 return Ok(result);
             }
         };
@@ -119,7 +119,9 @@ impl SourceWriter {
                     "an instance in this region has the address {}",
                     local.address
                 );
-                result.rejected.push(refused(local.id.as_str(), &reason));
+                result
+                    .rejected
+                    .push(rejected_instance(local.id.as_str(), &reason));
             }
         }
 
@@ -133,21 +135,27 @@ impl SourceWriter {
             identity: self.identity.clone(),
             at_ms,
         };
-        let parts = handle.read(|registry| registry.difference(complete));
-        for mut part in parts.await? {
-            part.remove.retain(|id| self.may_remove(&part.service, id));
-            self.write_part(part, &mut result).await?;
+        let chunks = handle.read(|registry| registry.difference(complete));
+        for mut chunk in chunks.await? {
+            chunk
+                .remove
+                .retain(|id| self.may_remove(&chunk.service, id));
+            self.write_chunk(chunk, &mut result).await?;
         }
         Ok(result)
     }
 
     /// Writes one part of the difference. Adds its revision and its refused instances to `result`.
-    async fn write_part(&self, part: SyncInstances, result: &mut SyncResult) -> Result<(), Status> {
+    async fn write_chunk(
+        &self,
+        chunk: SyncInstances,
+        result: &mut SyncResult,
+    ) -> Result<(), Status> {
         let handle = &self.cluster.raft;
 
         // A command that changes nothing stays out of the log.
         let plan = move |registry: &Registry| {
-            let command = Command::SyncInstances(part);
+            let command = Command::SyncInstances(chunk);
             registry.plan(&command).map(|outcome| (command, outcome))
         };
         let (command, mut outcome) = handle.read(plan).await?.map_err(from_rejection)?;
@@ -157,7 +165,7 @@ impl SourceWriter {
 
         let Outcome::Synced {
             revision,
-            refused: rejections,
+            rejected: rejections,
             ..
         } = outcome
         else {
@@ -167,7 +175,7 @@ impl SourceWriter {
         for (id, reason) in &rejections {
             result
                 .rejected
-                .push(refused(id.as_str(), advice::text(&reason.into())));
+                .push(rejected_instance(id.as_str(), advice::text(&reason.into())));
         }
         Ok(())
     }
@@ -180,7 +188,7 @@ impl SourceWriter {
         instance.origin().is_some_and(|origin| {
             self.instances
                 .sources
-                .knows(&self.key, &origin.from.namespace)
+                .is_synced(&self.key, &origin.from.namespace)
         })
     }
 
@@ -189,7 +197,7 @@ impl SourceWriter {
         registry
             .service(service)?
             .instance(id)
-            .filter(|instance| instance.is_of_source(&self.key.source))
+            .filter(|instance| instance.is_from_source(&self.key.source))
             .cloned()
     }
 
@@ -231,7 +239,7 @@ impl SourceWriter {
             if !ids.insert(instance.id.clone()) {
                 return Err("its id must occur only once".to_owned());
             }
-            let too_large = self.cluster.size_refusal(service, &instance.group);
+            let too_large = self.cluster.quota_error(service, &instance.group);
             too_large.map_or(Ok(instance), Err)
         };
 
@@ -240,7 +248,7 @@ impl SourceWriter {
             let id = id_of(&wire);
             match check(wire) {
                 Ok(instance) => valid.push(instance),
-                Err(reason) => invalid.push(refused(&id, reason)),
+                Err(reason) => invalid.push(rejected_instance(&id, reason)),
             }
         }
         valid
@@ -252,20 +260,20 @@ fn id_of(wire: &SourceInstance) -> String {
     instance.map_or_else(String::new, |instance| instance.id.clone())
 }
 
-fn refused(id: &str, reason: impl ToString) -> RejectedInstance {
+fn rejected_instance(id: &str, reason: impl ToString) -> RejectedInstance {
     RejectedInstance {
         instance_id: id.to_owned(),
         reason: reason.to_string(),
     }
 }
 
-pub(crate) fn ended(cluster: &Cluster, reason: Ended) -> Status {
+pub(crate) fn close_status(cluster: &Cluster, reason: CloseReason) -> Status {
     match reason {
-        Ended::NotLeader => Status::unavailable(format!(
+        CloseReason::NotLeader => Status::unavailable(format!(
             "replica {} is not the leader; use another endpoint",
             cluster.id
         )),
-        Ended::Replaced => {
+        CloseReason::Replaced => {
             Status::aborted("this stream of the source is not the active one; open a new stream")
         }
     }

@@ -7,7 +7,7 @@ use trimtab_registry::notice::Verb;
 use super::{action, alarm, command};
 
 /// Maximum number of conflicts described for a service.
-const DESCRIBED_MAX: usize = 3;
+const LISTED_MAX: usize = 3;
 
 /// Returns an alarm for each address that two processes registered, if the registry cannot decide
 /// which one has it.
@@ -16,7 +16,7 @@ pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
         .iter()
         .map(claim_alarm)
         .chain(conflicts.iter().filter_map(conflict_alarm));
-    let mut alarms: Vec<Alarm> = all.by_ref().take(DESCRIBED_MAX).collect();
+    let mut alarms: Vec<Alarm> = all.by_ref().take(LISTED_MAX).collect();
 
     let more = all.count();
     if more > 0 {
@@ -27,24 +27,24 @@ pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
 }
 
 fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
-    let (correct_service, correct) = conflict.holder()?;
+    let (holder_service, holder) = conflict.holder()?;
     let mut others = conflict.instances.iter();
-    let (service, other) = others.find(|(_, instance)| !instance.has_process_of(correct))?;
+    let (service, other) = others.find(|(_, instance)| !instance.is_same_process_as(holder))?;
 
     let address = &conflict.address;
     let id = other.id();
     let message = format!(
         "several processes registered address {address}: instance {id} of {service} {} and \
-         instance {} of {correct_service} {}",
+         instance {} of {holder_service} {}",
         other.group(),
-        correct.id(),
-        correct.group(),
+        holder.id(),
+        holder.group(),
     );
 
     // Only a client on the host of the address proves that its process may be the one there.
     // Otherwise a service could make operators drain instances of others, by registering their
     // addresses.
-    let action = if correct.may_take_address() {
+    let action = if holder.may_take_address() {
         action(Verb::Drain, service, id.as_str())
     } else {
         None

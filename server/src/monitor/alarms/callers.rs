@@ -11,9 +11,9 @@ use trimtab_registry::printable::quoted;
 use super::{action, alarm, since};
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::kind;
-use crate::monitor::lagging_callers::{Behind, lag};
+use crate::monitor::lagging_callers::{CallerLag, lag};
 
-const NAMED_MAX: usize = 5;
+const LISTED_MAX: usize = 5;
 
 /// Time after which a caller is late, unless it polls or caches.
 const ALARM_AFTER: Duration = Duration::from_secs(2);
@@ -23,7 +23,7 @@ const ALARM_AFTER: Duration = Duration::from_secs(2);
 pub(crate) struct CallerFacts<'a> {
     pub(crate) count: CallerCount,
     /// The callers that the message can name. It is empty in a list of many services.
-    pub(crate) behind: &'a [Behind<'a>],
+    pub(crate) lagging: &'a [CallerLag<'a>],
     /// The caller whose reason the message gives. Callers of one kind reject for the same reason.
     pub(crate) rejection: Option<&'a CallerAck>,
 }
@@ -41,14 +41,14 @@ pub(super) fn late(
     });
     let longest = late_for.max()?;
 
-    let raised = if callers.behind.is_empty() {
-        let behind = count.callers.saturating_sub(count.confirmed);
-        let message = format!("{behind} of {} callers use an older route", count.callers);
+    let raised = if callers.lagging.is_empty() {
+        let lagging = count.callers.saturating_sub(count.confirmed);
+        let message = format!("{lagging} of {} callers use an older route", count.callers);
         without_names(service, AlarmKind::CallersLagging, message)
     } else {
         let message = format!(
             "callers that use an older route: {}",
-            names_of_late(callers.behind)
+            lagging_names(callers.lagging)
         );
         alarm(AlarmKind::CallersLagging, message)
     };
@@ -62,22 +62,22 @@ fn is_late(lag: Duration, confirms_within_seconds: u32) -> bool {
     lag >= ALARM_AFTER.max(Duration::from_secs(confirms_within_seconds.into()))
 }
 
-fn names_of_late(behind: &[Behind<'_>]) -> String {
-    let mut late = behind.iter().filter_map(|(caller, lag)| {
+fn lagging_names(lagging: &[CallerLag<'_>]) -> String {
+    let mut late = lagging.iter().filter_map(|(caller, lag)| {
         let seconds = kind::profile(caller).confirms_within_seconds;
         let age = lag.filter(|age| is_late(*age, seconds))?;
         Some((&caller.name, age))
     });
 
-    let named = late
+    let names = late
         .by_ref()
-        .take(NAMED_MAX)
+        .take(LISTED_MAX)
         .map(|(name, age)| format!("{} for {} s", quoted(name), age.as_secs()))
         .collect::<Vec<_>>()
         .join(", ");
     match late.count() {
-        0 => named,
-        more => format!("{named} and {more} more"),
+        0 => names,
+        more => format!("{names} and {more} more"),
     }
 }
 
@@ -121,13 +121,13 @@ mod tests {
     use super::*;
 
     /// The alarm about a caller that has missed a change of this age, in seconds.
-    fn alarm_after(age: u64, confirms_within: u32, behind: &[Behind<'_>]) -> Option<Alarm> {
+    fn alarm_after(age: u64, confirms_within: u32, lagging: &[CallerLag<'_>]) -> Option<Alarm> {
         let mut callers = CallerFacts {
-            behind,
+            lagging,
             ..CallerFacts::default()
         };
         (callers.count.callers, callers.count.confirmed) = (3, 2);
-        callers.count.add_behind(confirms_within, 5);
+        callers.count.add_lagging(confirms_within, 5);
         let changes = [(8, 0), (7, age), (5, 600)].map(|(at, age)| (at, Duration::from_secs(age)));
         late(
             &ServiceName::parse("catalog").unwrap(),
@@ -154,8 +154,8 @@ mod tests {
         };
         let (stuck, busy, new) = (caller("web-3"), caller("web-1"), caller("new"));
         let seconds = |seconds| Some(Duration::from_secs(seconds));
-        let behind = [(&stuck, seconds(240)), (&busy, seconds(1)), (&new, None)];
-        let raised = alarm_after(240, 0, &behind).expect("an alarm");
+        let lagging = [(&stuck, seconds(240)), (&busy, seconds(1)), (&new, None)];
+        let raised = alarm_after(240, 0, &lagging).expect("an alarm");
         assert_eq!(
             raised.message,
             "callers that use an older route: \"web-3\" for 240 s"

@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trimtab_load::causes::{FailedRequests, LikelyCause, RecentChange, Trouble, Troubled};
+use trimtab_load::causes::{
+    AlarmSummary, AlarmsByService, FailedRequests, LikelyCause, RecentChange,
+};
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
@@ -17,31 +19,31 @@ const CHANGES_MAX: usize = 5;
 
 /// The incidents among some services.
 pub(in crate::monitor) struct Incidents {
-    troubled: Troubled,
+    degraded: AlarmsByService,
     /// The likely cause of each service that only shows a symptom.
     causes: BTreeMap<ServiceName, LikelyCause>,
 }
 
 /// The services that have an alarm about their calls or instances. Of two descriptions of one
 /// service, the later one counts. An alarm without a start counts as new.
-pub(in crate::monitor) fn troubled<'a>(
+pub(in crate::monitor) fn degraded<'a>(
     services: impl IntoIterator<Item = &'a DescribeResponse>,
     now_ms: u64,
-) -> Troubled {
-    let mut troubled = Troubled::new();
+) -> AlarmsByService {
+    let mut degraded = AlarmsByService::new();
     for service in services {
         let Ok(name) = ServiceName::parse(&service.service) else {
             continue;
         };
-        match trouble(service, now_ms) {
-            Some(trouble) => troubled.insert(name, trouble),
-            None => troubled.remove(&name),
+        match degradation(service, now_ms) {
+            Some(degradation) => degraded.insert(name, degradation),
+            None => degraded.remove(&name),
         };
     }
-    troubled
+    degraded
 }
 
-fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
+fn degradation(service: &DescribeResponse, now_ms: u64) -> Option<AlarmSummary> {
     let start_ms = |alarm: &Alarm| {
         let seconds = alarm
             .since
@@ -51,7 +53,7 @@ fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
     let since_ms = service
         .alarms
         .iter()
-        .filter(|alarm| is_trouble(alarm))
+        .filter(|alarm| is_health_alarm(alarm))
         .map(start_ms)
         .min()?;
 
@@ -63,14 +65,14 @@ fn trouble(service: &DescribeResponse, now_ms: u64) -> Option<Trouble> {
         AlarmKind::ReleaseHighErrorRate => is_split,
         kind => kind == AlarmKind::ServiceDown,
     });
-    Some(Trouble {
+    Some(AlarmSummary {
         since_ms,
         errors: service.totals.unwrap_or_default().errors,
         has_own_cause,
     })
 }
 
-pub(in crate::monitor) fn is_trouble(alarm: &Alarm) -> bool {
+pub(in crate::monitor) fn is_health_alarm(alarm: &Alarm) -> bool {
     matches!(
         alarm.kind(),
         AlarmKind::ServiceDown
@@ -92,7 +94,7 @@ impl Incidents {
         failed_requests: &FailedRequests,
         now_ms: u64,
     ) -> Self {
-        let troubled = troubled(services.clone(), now_ms);
+        let degraded = degraded(services.clone(), now_ms);
         let failing: BTreeSet<&str> = services
             .filter(|service| {
                 service
@@ -104,15 +106,15 @@ impl Incidents {
             .collect();
 
         let mut causes = BTreeMap::new();
-        for (name, trouble) in &troubled {
+        for (name, degradation) in &degraded {
             if failing.contains(name.as_str())
-                && !trouble.has_own_cause
-                && let Some(cause) = failed_requests.cause_of(name, trouble.errors, &troubled)
+                && !degradation.has_own_cause
+                && let Some(cause) = failed_requests.cause_of(name, degradation.errors, &degraded)
             {
                 causes.insert(name.clone(), cause);
             }
         }
-        Self { troubled, causes }
+        Self { degraded, causes }
     }
 
     /// Adds the incident to the alarms of a service. If the service only shows a symptom, its
@@ -125,7 +127,8 @@ impl Incidents {
         now_ms: u64,
     ) {
         let name = ServiceName::parse(&service.service).ok();
-        let Some((name, trouble)) = name.and_then(|name| self.troubled.get_key_value(&name)) else {
+        let Some((name, degradation)) = name.and_then(|name| self.degraded.get_key_value(&name))
+        else {
             return;
         };
 
@@ -135,7 +138,7 @@ impl Incidents {
                     alarm.kind(),
                     AlarmKind::HighErrorRate | AlarmKind::ReleaseHighErrorRate
                 ) {
-                    point_to(cause, alarm);
+                    set_likely_cause(cause, alarm);
                 }
             }
             return;
@@ -149,10 +152,16 @@ impl Incidents {
             .collect();
         let changes = std::iter::once(name)
             .chain(affected.iter().copied())
-            .filter_map(|changed| RecentChange::newest(registry, changed, trouble.since_ms, now_ms))
+            .filter_map(|changed| {
+                RecentChange::newest(registry, changed, degradation.since_ms, now_ms)
+            })
             .take(CHANGES_MAX);
 
-        if let Some(first) = service.alarms.iter_mut().find(|alarm| is_trouble(alarm)) {
+        if let Some(first) = service
+            .alarms
+            .iter_mut()
+            .find(|alarm| is_health_alarm(alarm))
+        {
             add_affected(&affected, first);
             first
                 .details
@@ -161,7 +170,7 @@ impl Incidents {
     }
 }
 
-fn point_to(cause: &LikelyCause, symptom: &mut Alarm) {
+fn set_likely_cause(cause: &LikelyCause, symptom: &mut Alarm) {
     symptom.likely_cause = cause.service.to_string();
     symptom.details = vec![cause.to_string()];
     symptom.advice.clear();

@@ -15,12 +15,12 @@ use crate::monitor::Monitor;
 use crate::monitor::certificates;
 
 /// Maximum number of alarms about clients.
-const DESCRIBED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 
 const DAY: u64 = 86_400;
 
 /// The last second that can be shown: the end of the year 9999.
-const LAST_SECOND: u64 = 253_402_300_799;
+const TIMESTAMP_MAX: u64 = 253_402_300_799;
 
 /// An alarm about a certificate that was not renewed becomes critical this many seconds before the
 /// certificate ends.
@@ -60,8 +60,8 @@ pub(in crate::monitor) fn summary(highest: Severity) -> Option<Alarm> {
 }
 
 /// The kind of the alarm about a certificate that is due for renewal.
-fn kind_of_due(ends: u64, now: u64) -> AlarmKind {
-    if ends < now.saturating_add(CRITICAL_SECONDS) {
+fn expiry_alarm_kind(expiry: u64, now: u64) -> AlarmKind {
+    if expiry < now.saturating_add(CRITICAL_SECONDS) {
         AlarmKind::CertificateExpiring
     } else {
         AlarmKind::CertificateRenewalDue
@@ -80,9 +80,9 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     let certificate = loaded.certificate();
 
     let replace = format!("Replace the files in {directory}");
-    let due = |due_at: u64, ends: u64, message: String| Alarm {
+    let due = |due_at: u64, expiry: u64, message: String| Alarm {
         since: Some(convert::timestamp(due_at.saturating_mul(1_000))),
-        ..replica_alarm(id, kind_of_due(ends, now), message)
+        ..replica_alarm(id, expiry_alarm_kind(expiry, now), message)
     };
 
     let mut alarms = Vec::new();
@@ -94,11 +94,11 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     }
 
     let role = tls.roles.role(loaded.identity());
-    let fits_this_replica = match role {
-        Some(Role::Replica(named)) => named.is_none_or(|named| named == id),
+    let matches_replica = match role {
+        Some(Role::Replica(cert_id)) => cert_id.is_none_or(|cert_id| cert_id == id),
         _ => false,
     };
-    if !fits_this_replica {
+    if !matches_replica {
         let message = format!(
             "the certificate in {directory} belongs to {}, not to replica {id}: other replicas \
              refuse it",
@@ -112,8 +112,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     }
 
     if now >= certificate.renewal_due() {
-        let ends = end(certificate.not_after, now);
-        let message = format!("the certificate of replica {id} {ends}");
+        let expiry = format_expiry(certificate.not_after, now);
+        let message = format!("the certificate of replica {id} {expiry}");
         alarms.push(Alarm {
             advice: replace,
             action: issue(certificate.identity.as_str()),
@@ -122,8 +122,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     }
 
     if now >= loaded.ca_renewal_due() {
-        let ends = end(loaded.ca_not_after(), now);
-        let message = format!("the CA of the certificate of replica {id} {ends}");
+        let expiry = format_expiry(loaded.ca_not_after(), now);
+        let message = format!("the CA of the certificate of replica {id} {expiry}");
         alarms.push(Alarm {
             advice: format!(
                 "Add the next CA to the {CA_FILE} of all replicas and clients. Then replace the \
@@ -138,9 +138,9 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
 /// Alarms about the clients of the replicas, ordered by the end of their certificates, and about
 /// their TLS settings. `now` is in seconds since 1970.
 pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
-    let clients = certificates::ending_clients(replicas);
-    let named = clients.iter().take(DESCRIBED_MAX);
-    let mut alarms: Vec<Alarm> = named.map(|client| client_alarm(client, now)).collect();
+    let clients = certificates::expiring_clients(replicas);
+    let listed = clients.iter().take(LISTED_MAX);
+    let mut alarms: Vec<Alarm> = listed.map(|client| client_alarm(client, now)).collect();
 
     let more = clients.len() - alarms.len();
     if more > 0 {
@@ -151,30 +151,31 @@ pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm>
         });
     }
 
-    alarms.extend(different_cas(replicas));
+    alarms.extend(ca_mismatch(replicas));
     alarms.extend(plaintext(replicas));
     alarms
 }
 
 fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
     let identity = &client.identity;
-    let ends = end(client.expires_at, now);
-    let raise = |kind, message: String, advice: &str| Alarm {
+    let expiry = format_expiry(client.expires_at, now);
+    let build_alarm = |kind, message: String, advice: &str| Alarm {
         advice: advice.to_owned(),
         action: issue(identity),
         ..alarm(kind, message)
     };
 
     if client.rejected {
-        let message =
-            format!("{identity} is refused: its certificate {ends}, and the grace period is over");
-        return raise(AlarmKind::CertificateExpiring, message, "Replace it");
+        let message = format!(
+            "{identity} is refused: its certificate {expiry}, and the grace period is over"
+        );
+        return build_alarm(AlarmKind::CertificateExpiring, message, "Replace it");
     }
 
     if client.ca_expires_first {
-        let message = format!("{identity} uses a certificate whose CA {ends}");
+        let message = format!("{identity} uses a certificate whose CA {expiry}");
         let advice = "Reissue it from the new CA before replicas stop trusting the old one";
-        return raise(kind_of_due(client.expires_at, now), message, advice);
+        return build_alarm(expiry_alarm_kind(client.expires_at, now), message, advice);
     }
 
     if !client.served_by.is_empty() {
@@ -183,21 +184,25 @@ fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
             others => format!(", as do {others} more of {identity}"),
         };
         let instance = &client.served_by;
-        let message = format!("instance {instance} serves a certificate that {ends}{others}");
+        let message = format!("instance {instance} serves a certificate that {expiry}{others}");
         let advice = "Reload or restart the program when its files are replaced";
-        return raise(kind_of_due(client.expires_at, now), message, advice);
+        return build_alarm(expiry_alarm_kind(client.expires_at, now), message, advice);
     }
 
     let message = match client.connections {
-        1 => format!("1 connection of {identity} uses a certificate that {ends}"),
-        count => format!("{count} connections of {identity} use a certificate that {ends}"),
+        1 => format!("1 connection of {identity} uses a certificate that {expiry}"),
+        count => format!("{count} connections of {identity} use a certificate that {expiry}"),
     };
-    raise(kind_of_due(client.expires_at, now), message, "Replace it")
+    build_alarm(
+        expiry_alarm_kind(client.expires_at, now),
+        message,
+        "Replace it",
+    )
 }
 
 /// The alarm if two replicas trust different CAs. A replica that still trusts an old CA accepts
 /// clients that the others refuse.
-fn different_cas(replicas: &[ReplicaStatus]) -> Option<Alarm> {
+fn ca_mismatch(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let mut cas = replicas
         .iter()
         .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
@@ -242,11 +247,11 @@ fn issue(identity: &str) -> Option<Action> {
 }
 
 /// `ends today at 03:00 UTC`, for example. Both times are in seconds since 1970.
-fn end(at: u64, now: u64) -> String {
+fn format_expiry(at: u64, now: u64) -> String {
     let verb = if at < now { "ended" } else { "ends" };
-    let shown = SystemTime::UNIX_EPOCH + Duration::from_secs(at.min(LAST_SECOND));
-    let shown = format_rfc3339_seconds(shown).to_string();
-    let (date, time) = shown.split_once('T').unwrap_or_default();
+    let timestamp = SystemTime::UNIX_EPOCH + Duration::from_secs(at.min(TIMESTAMP_MAX));
+    let timestamp = format_rfc3339_seconds(timestamp).to_string();
+    let (date, time) = timestamp.split_once('T').unwrap_or_default();
 
     let day = match (at / DAY).checked_sub(now / DAY) {
         Some(0) => "today".to_owned(),
@@ -273,9 +278,9 @@ mod tests {
     fn replica(id: u64, clients: &[(&str, u64, u32)]) -> ReplicaStatus {
         let clients = clients
             .iter()
-            .map(|(identity, ends, connections)| ExpiringCertificate {
+            .map(|(identity, expiry, connections)| ExpiringCertificate {
                 identity: (*identity).to_owned(),
-                expires_at: *ends,
+                expires_at: *expiry,
                 connections: *connections,
                 ..ExpiringCertificate::default()
             });
@@ -352,7 +357,7 @@ mod tests {
             (NOW - DAY, "ended on 2026-12-23 at 01:00 UTC"),
             (u64::MAX, "ends on 9999-12-31 at 23:59 UTC"),
         ] {
-            assert_eq!(end(at, NOW), expected);
+            assert_eq!(format_expiry(at, NOW), expected);
         }
     }
 

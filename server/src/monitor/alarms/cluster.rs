@@ -15,7 +15,7 @@ const LAG_ALARM_ENTRIES: u64 = 1_000;
 const DISK_ALARM_BYTES: u64 = 64 << 20;
 
 /// An alarm is raised when less than a tenth of the connections is left.
-const CONNECTIONS_LEFT_ALARM: u64 = 10;
+const CONNECTION_HEADROOM_DIVISOR: u64 = 10;
 
 /// The alarms of the `replicas`. `consensus` is the status of this replica.
 pub(in crate::monitor) fn alarms(
@@ -26,7 +26,7 @@ pub(in crate::monitor) fn alarms(
     let mut alarms = Vec::new();
     alarms.extend(no_leader(consensus, replicas));
     for replica in replicas {
-        alarms.extend(out_of_service(replica).or_else(|| behind(replica, replicas, now_ms)));
+        alarms.extend(out_of_service(replica).or_else(|| lagging(replica, replicas, now_ms)));
         alarms.extend(audit_log_failing(replica));
         alarms.extend(disk_low(replica));
         alarms.extend(connections_low(replica));
@@ -36,7 +36,7 @@ pub(in crate::monitor) fn alarms(
     alarms.extend(near_quota(consensus.snapshot_bytes));
     alarms.extend(mass_expiry::cluster_alarms(replicas, now_ms));
     let sources = replicas.iter().flat_map(|replica| &replica.sources);
-    alarms.extend(sources.flat_map(|source| super::sources::silent(source, now_ms)));
+    alarms.extend(sources.flat_map(|source| super::sources::stale_alarms(source, now_ms)));
     alarms.extend(certificates::cluster_alarms(replicas, now_ms / 1_000));
     alarms
 }
@@ -96,15 +96,15 @@ fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
     Some(replica_alarm(*id, kind, message))
 }
 
-fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> Option<Alarm> {
+fn lagging(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> Option<Alarm> {
     let id = replica.id;
-    let raise = |message| replica_alarm(id, AlarmKind::ReplicaLagging, message);
+    let build_alarm = |message| replica_alarm(id, AlarmKind::ReplicaLagging, message);
 
-    let reports_it = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
-    if let Some(leader) = replicas.iter().find(reports_it) {
+    let reports_stuck = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
+    if let Some(leader) = replicas.iter().find(reports_stuck) {
         return Some(Alarm {
             advice: "Look at its log, its disk and the network between the two".to_owned(),
-            ..raise(format!(
+            ..build_alarm(format!(
                 "replica {id} makes no progress: it has stored no entry of the leader, replica {}, \
                  for 10 s or more, and may serve old routes",
                 leader.id
@@ -116,13 +116,13 @@ fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> O
         let uptime = replica.uptime.as_ref().and_then(duration::parse);
         return Some(Alarm {
             since: uptime.and_then(|uptime| since(now_ms, uptime)),
-            ..raise(format!("replica {id} has not caught up since it started"))
+            ..build_alarm(format!("replica {id} has not caught up since it started"))
         });
     }
 
     let newest = replicas.iter().map(|other| other.commit_index).max()?;
     let lag = newest.saturating_sub(replica.applied_index);
-    (lag > LAG_ALARM_ENTRIES).then(|| raise(format!("replica {id} is {lag} entries behind")))
+    (lag > LAG_ALARM_ENTRIES).then(|| build_alarm(format!("replica {id} is {lag} entries behind")))
 }
 
 fn audit_log_failing(replica: &ReplicaStatus) -> Option<Alarm> {
@@ -152,7 +152,7 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
     let id = replica.id;
     let open = replica.connections;
     let max = replica.connections_max;
-    (open > max - max / CONNECTIONS_LEFT_ALARM).then(|| {
+    (open > max - max / CONNECTION_HEADROOM_DIVISOR).then(|| {
         let message =
             format!("replica {id} has {open} of at most {max} connections, and refuses more");
         Alarm {
@@ -165,22 +165,22 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
 /// An alarm if a replica does not reach others, although those others answer the replica that
 /// collects the status.
 fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
-    let answers = |id: &&u64| {
+    let is_reachable = |id: &&u64| {
         replicas
             .iter()
             .any(|other| other.id == **id && other.reachable)
     };
-    let silent: Vec<String> = replica
+    let unresponsive: Vec<String> = replica
         .unresponsive_peers
         .iter()
-        .filter(answers)
+        .filter(is_reachable)
         .map(ToString::to_string)
         .collect();
 
-    (!silent.is_empty()).then(|| {
+    (!unresponsive.is_empty()).then(|| {
         let id = replica.id;
-        let silent = silent.join(", ");
-        let message = format!("replica {id} answers, but does not reach replica {silent}");
+        let unresponsive = unresponsive.join(", ");
+        let message = format!("replica {id} answers, but does not reach replica {unresponsive}");
         Alarm {
             advice: format!(
                 "Look at the network from {} to there, and at the addresses and certificates of \
@@ -217,7 +217,7 @@ mod tests {
             followers: Vec::new(),
             stuck_followers: Vec::new(),
             contradicted_by: None,
-            leads_up_to_date: false,
+            is_caught_up_leader: false,
             commit: 9,
             applied: 9,
             snapshot_index: 1,

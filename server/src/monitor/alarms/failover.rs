@@ -9,17 +9,19 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm};
 
-/// The alarm for a `link` that the service allows. `silent` has the sources that are silent.
+/// The alarm for a `link` that the service allows. `stale_sources` has the sources that are silent.
 ///
 /// A link that stays silent loses its instances after some time. Both states have the same alarm,
 /// so it lasts until the link works again or is denied.
 pub(in crate::monitor) fn broken(
     view: &ServiceView,
     link: &SourceName,
-    silent: &[SourceStatus],
+    stale_sources: &[SourceStatus],
 ) -> Option<Alarm> {
     let service = &view.service;
-    let status = silent.iter().find(|source| source.name == link.as_str());
+    let status = stale_sources
+        .iter()
+        .find(|source| source.name == link.as_str());
     let has_ready_instance = view.instances.iter().any(|instance| {
         instance.group().as_str() == link.as_str() && instance.status() == Status::Ready
     });

@@ -13,7 +13,7 @@ use crate::monitor::Monitor;
 const REPORTED_MAX: usize = 100;
 
 /// Maximum number of alarms with full text.
-const DESCRIBED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 
 /// Removals that this replica delays, largest first.
 pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
@@ -28,10 +28,10 @@ pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
 /// Removals that this replica delays in these services.
 pub(crate) fn delayed_removals_in(monitor: &Monitor, services: &[ServiceName]) -> Vec<MassExpiry> {
     let mass_expiries = monitor.instances.lessor.mass_expiries();
-    let asked = mass_expiries
+    let requested = mass_expiries
         .iter()
         .filter(|mass_expiry| services.contains(&mass_expiry.service));
-    asked.take(REPORTED_MAX).map(message).collect()
+    requested.take(REPORTED_MAX).map(message).collect()
 }
 
 /// Converts the state of mass-expiry protection.
@@ -41,7 +41,7 @@ fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
         zone: mass_expiry.zone().map(Zone::to_string).unwrap_or_default(),
         via_replica: mass_expiry.via_replica().unwrap_or_default(),
         delayed: u32::try_from(mass_expiry.delayed).unwrap_or(u32::MAX),
-        suspect: mass_expiry.silent,
+        suspect: mass_expiry.stale,
         leases: mass_expiry.leases,
         age: Some(convert::duration(mass_expiry.age)),
         ends_in: Some(convert::duration(mass_expiry.ends_in)),
@@ -62,13 +62,11 @@ pub(super) fn service_alarm(mass_expiry: &MassExpiry, now_ms: u64) -> Alarm {
 /// Alarms about delayed removals of all replicas.
 pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now_ms: u64) -> Vec<Alarm> {
     let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
-    let named = mass_expiries()
-        .take(DESCRIBED_MAX)
-        .map(|mass_expiry| Alarm {
-            message: format!("service {}: {}", mass_expiry.service, mass_expiry.reason),
-            ..service_alarm(mass_expiry, now_ms)
-        });
-    let mut alarms: Vec<Alarm> = named.collect();
+    let listed = mass_expiries().take(LISTED_MAX).map(|mass_expiry| Alarm {
+        message: format!("service {}: {}", mass_expiry.service, mass_expiry.reason),
+        ..service_alarm(mass_expiry, now_ms)
+    });
+    let mut alarms: Vec<Alarm> = listed.collect();
 
     let more = mass_expiries().count() - alarms.len();
     if more > 0 {

@@ -7,10 +7,10 @@ use trimtab_registry::name::ServiceName;
 use crate::monitor::Monitor;
 use crate::monitor::alarms::{certificates, mass_expiry, sources};
 use crate::monitor::sources::statuses;
-use crate::raft::transport::query::ASK_TIMEOUT;
+use crate::raft::transport::query::QUERY_TIMEOUT;
 
 /// The answer of this replica.
-pub(crate) fn answer(
+pub(crate) fn local_alarms(
     monitor: &Monitor,
     services: &[ServiceName],
     with_certificates: bool,
@@ -22,7 +22,7 @@ pub(crate) fn answer(
         } else {
             Severity::Unspecified.into()
         },
-        stale_sources: statuses(monitor, sources::is_silent),
+        stale_sources: statuses(monitor, sources::is_stale),
     }
 }
 
@@ -36,13 +36,19 @@ pub(crate) async fn collect(
         services: services.iter().map(ToString::to_string).collect(),
         with_certificates,
     };
-    let answers = monitor.cluster.peers.ask_all(ASK_TIMEOUT, &request).await;
+    let responses = monitor
+        .cluster
+        .peers
+        .query_all(QUERY_TIMEOUT, &request)
+        .await;
 
-    let mut merged = answer(monitor, services, with_certificates);
-    for answer in answers.into_iter().filter_map(|(_, answer)| answer) {
-        merged.mass_expiries.extend(answer.mass_expiries);
-        merged.stale_sources.extend(answer.stale_sources);
-        merged.certificate_severity = merged.certificate_severity.max(answer.certificate_severity);
+    let mut merged = local_alarms(monitor, services, with_certificates);
+    for response in responses.into_iter().filter_map(|(_, response)| response) {
+        merged.mass_expiries.extend(response.mass_expiries);
+        merged.stale_sources.extend(response.stale_sources);
+        merged.certificate_severity = merged
+            .certificate_severity
+            .max(response.certificate_severity);
     }
     merged
 }

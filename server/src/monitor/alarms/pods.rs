@@ -63,8 +63,8 @@ fn advise_revert(existing: &mut Alarm, view: &ServiceView) {
         .filter(|group| coverage.level == Level::Dark && group.weight > 0);
     let argo_pod = fallbacks.flat_map(|group| &group.members).find_map(|pod| {
         let origin = pod.origin()?;
-        let is_of_argo = origin.workload.as_str().starts_with("rollout/");
-        is_of_argo.then_some((pod.group(), origin))
+        let is_argo_rollout = origin.workload.as_str().starts_with("rollout/");
+        is_argo_rollout.then_some((pod.group(), origin))
     });
 
     if let Some((group, origin)) = argo_pod {

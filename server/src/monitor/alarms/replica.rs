@@ -15,7 +15,7 @@ use crate::raft::status::ConsensusStatus;
 const QUOTA_ALARM_PERCENT: u64 = 80;
 
 /// A round of Raft that takes this long raises an alarm.
-const BLOCKED_ALARM: Duration = Duration::from_secs(2);
+const BLOCKED_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive these alarms
 /// together with that status.
@@ -28,7 +28,7 @@ pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     alarms.extend(disk_slow(monitor));
     alarms.extend(monitor.instances.imported.lock().alarm.clone());
     alarms.extend(webhook_failing(monitor));
-    alarms.extend(tasks_fail(monitor));
+    alarms.extend(failing_tasks(monitor));
     alarms.extend(certificates::file_alarms(monitor));
     alarms
 }
@@ -48,7 +48,7 @@ pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) 
     alarms
         .into_iter()
         .flatten()
-        .chain(tasks_fail(monitor))
+        .chain(failing_tasks(monitor))
         .collect()
 }
 
@@ -104,7 +104,7 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     let has_other_cause =
         || handle.status().borrow().fatal.is_some() || monitor.instances.lessor.was_paused();
 
-    let mut message = if blocked >= BLOCKED_ALARM && !has_other_cause() {
+    let mut message = if blocked >= BLOCKED_THRESHOLD && !has_other_cause() {
         format!("replica {id} has waited for its disk for {blocked:.0?}")
     } else {
         let took = handle.sync_times().slowness(Instant::now())?;
@@ -132,7 +132,7 @@ fn webhook_failing(monitor: &Monitor) -> Option<Alarm> {
     })
 }
 
-fn tasks_fail(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
+fn failing_tasks(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
     let id = monitor.cluster.id;
     monitor
         .task_failures

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use trimtab_load::findings::{Finding, Kind, Raised, Subject};
+use trimtab_load::findings::{Finding, FiringAlarm, Kind, Subject};
 use trimtab_load::load::Load;
-use trimtab_load::rate::{may_be_chance, misses_share};
+use trimtab_load::rate::{is_within_noise, misses_share};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
@@ -40,14 +40,14 @@ pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
 }
 
 /// The finding that an alarm of this age stands for. `None` if the alarm is not about calls.
-pub(in crate::monitor) fn to_raised(alarm: &Alarm, age: Duration) -> Option<Raised> {
+pub(in crate::monitor) fn to_firing(alarm: &Alarm, age: Duration) -> Option<FiringAlarm> {
     let kinds = [
         Kind::ServiceHighErrorRate,
         Kind::ReleaseHighErrorRate,
         Kind::ReleaseHighLatency,
         Kind::InstanceHighErrorRate,
     ];
-    Some(Raised {
+    Some(FiringAlarm {
         kind: kinds
             .into_iter()
             .find(|kind| alarm_kind(*kind) == alarm.kind())?,
@@ -83,7 +83,7 @@ pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
         let seen = requests as f64 / total as f64;
         let has_too_many =
-            seen > 2.0 * intended + SHARE_TOLERANCE && !may_be_chance(requests, total, intended);
+            seen > 2.0 * intended + SHARE_TOLERANCE && !is_within_noise(requests, total, intended);
         if !has_too_many && !misses_share(requests, total, intended) {
             return None;
         }
@@ -102,8 +102,8 @@ pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
     shares.collect()
 }
 
-fn percent(part: f64) -> String {
-    format!("{:.1}%", part * 100.0)
+fn percent(ratio: f64) -> String {
+    format!("{:.1}%", ratio * 100.0)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::monitor::stored_state::StoredState;
 
 /// Corrects the advice to roll back a failing group, if that group is not a new release, if its
 /// rollout was told to accept the change, or if the old release could not carry the calls.
-pub(super) fn correct(alarm: &mut Alarm, service: &ServiceName, stored: &StoredState) {
+pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredState) {
     let Some(rollback) = alarm
         .action
         .take_if(|action| action.kind() == ActionKind::Rollback)
@@ -83,10 +83,10 @@ fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
 
 fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {
     // The signal `service` is about both releases together.
-    let mut of_canary = verdict
+    let mut canary_signals = verdict
         .signals
         .iter()
         .filter(|signal| signal.name != "service");
     !verdict.control_problem.is_empty()
-        && of_canary.all(|signal| signal.verdict() != SignalVerdict::Fail)
+        && canary_signals.all(|signal| signal.verdict() != SignalVerdict::Fail)
 }

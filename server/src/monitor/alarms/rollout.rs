@@ -11,7 +11,7 @@ use super::{action, alarm, command};
 use crate::convert;
 
 /// The time in which a job begins a check and reports its result, besides the check itself.
-const REPORTED_WITHIN_MS: u64 = 5_000;
+const CHECK_GRACE_MS: u64 = 5_000;
 
 /// The alarms of a live rollout that concern one of its services.
 pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u64) -> Vec<Alarm> {
@@ -36,7 +36,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
     }
 
     let limit = rollout.plan.check_timeout_seconds;
-    let due_ms = rollout.changed_at_ms + u64::from(limit) * 1_000 + REPORTED_WITHIN_MS;
+    let due_ms = rollout.changed_at_ms + u64::from(limit) * 1_000 + CHECK_GRACE_MS;
     if rollout.state == State::Paused && rollout.finding.cause == Cause::Check && now_ms > due_ms {
         let message = format!(
             "the rollout of {group} has waited for the check of its deploy job for more than {limit} s"
@@ -57,7 +57,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
         return alarms;
     }
 
-    if service.check_control_runs(canary).is_err() {
+    if service.check_control_running(canary).is_err() {
         let control = canary.control_names();
         let message = format!(
             "the rollout of {group} makes no step, because {control} has no ready instance"
@@ -87,7 +87,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
 
 /// The alarm about calls that go around the weights, while the leader scrapes.
 pub(in crate::monitor) fn bypass(rollout: &Rollout, service: &Service) -> Option<Alarm> {
-    if !rollout.is_judged() {
+    if !rollout.is_under_analysis() {
         return None;
     }
 

@@ -45,7 +45,7 @@ struct RouteGap<'a> {
     /// The groups that have weight in the route, but no ready instance. There is at least one.
     missing: Vec<&'a CoveredGroup<'a>>,
     /// The groups that get calls. A missing group is among them if its suspect instances get calls.
-    carrying: Vec<&'a CoveredGroup<'a>>,
+    serving: Vec<&'a CoveredGroup<'a>>,
     /// Whether callers still report successful calls.
     has_successes: bool,
 }
@@ -66,12 +66,12 @@ impl<'a> RouteGap<'a> {
             return None;
         }
 
-        let carrying = coverage.groups.iter().filter(|group| group.weight > 0);
+        let serving = coverage.groups.iter().filter(|group| group.weight > 0);
         Some(RouteGap {
             view,
             coverage,
             missing,
-            carrying: carrying.collect(),
+            serving: serving.collect(),
             has_successes,
         })
     }
@@ -98,29 +98,29 @@ impl<'a> RouteGap<'a> {
     /// The alarm if `instance`, which belongs to a missing group, was drained.
     fn drained_alarm(&self, instance: &Instance) -> Alarm {
         let missing = names(&self.missing);
-        let effect = if self.carrying.is_empty() {
+        let effect = if self.serving.is_empty() {
             self.outage_text()
         } else {
-            format!("its calls go to {}", names(&self.carrying))
+            format!("its calls go to {}", names(&self.serving))
         };
         let cause = drain_cause(instance);
 
         let message = format!("no instance of {missing} is ready, and {effect}: {cause}");
         let undrain = action(Verb::Undrain, &self.view.service, instance.id().as_str());
-        self.raise(message, "To end this", undrain)
+        self.build_alarm(message, "To end this", undrain)
     }
 
     /// The alarm if callers follow a route that instances have reported.
     fn fallback_route_alarm(&self) -> Alarm {
         let moved = self.moved_text();
         let message = format!("{moved}, by the newest route that instances reported");
-        self.raise(message, "To make it the route", reroute(self.view))
+        self.build_alarm(message, "To make it the route", reroute(self.view))
     }
 
     /// The alarm if the calls go to another region.
     fn other_region_alarm(&self) -> Alarm {
         let message = format!("{}, in another region", self.moved_text());
-        self.raise(message, &self.start_advice(), None)
+        self.build_alarm(message, &self.start_advice(), None)
     }
 
     /// The alarm if no group gets the calls.
@@ -131,7 +131,7 @@ impl<'a> RouteGap<'a> {
 
         let Some(switch) = switch(self.view, self.coverage) else {
             let cause = outage_cause(self.coverage, &missing);
-            return self.raise(format!("{outage}: {cause}"), &start, None);
+            return self.build_alarm(format!("{outage}: {cause}"), &start, None);
         };
 
         // A ready group could take the calls, so only the policy keeps them from that group.
@@ -139,40 +139,40 @@ impl<'a> RouteGap<'a> {
             "{outage}: no instance of {missing} is ready, and the policy forbids a fallback to \
              the other groups"
         );
-        self.raise(message, &format!("{start}, or"), Some(switch))
+        self.build_alarm(message, &format!("{start}, or"), Some(switch))
     }
 
     /// The alarm if all calls go to suspect instances.
     fn only_suspect_alarm(&self) -> Alarm {
         let service = &self.view.service;
-        let carrying = names(&self.carrying);
+        let serving = names(&self.serving);
         let message = format!(
-            "calls to {service} may fail: no instance of {carrying} is ready, and they go to \
+            "calls to {service} may fail: no instance of {serving} is ready, and they go to \
              suspect ones"
         );
 
         let switch = switch(self.view, self.coverage);
-        let mut advice = format!("Look at the instances of {carrying} and at their network");
+        let mut advice = format!("Look at the instances of {serving} and at their network");
         if switch.is_some() {
             advice.push_str(". If they are gone");
         }
-        self.raise(message, &advice, switch)
+        self.build_alarm(message, &advice, switch)
     }
 
     /// One alarm for each missing group whose calls go to the other groups of the route.
     fn replaced_group_alarms(&self) -> Vec<Alarm> {
         // A switch sends all calls to one group, so it would end a split between several groups.
-        let switch = if self.carrying.len() == 1 {
+        let switch = if self.serving.len() == 1 {
             switch(self.view, self.coverage)
         } else {
             None
         };
 
-        let carrying = names(&self.carrying);
+        let serving = names(&self.serving);
         self.missing
             .iter()
             .filter(|group| group.weight == 0)
-            .map(|group| replaced_group(group, &carrying, switch.clone()))
+            .map(|group| replaced_group(group, &serving, switch.clone()))
             .collect()
     }
 
@@ -181,27 +181,27 @@ impl<'a> RouteGap<'a> {
         // The carrying groups are ready. If no switch to them is offered, they are retiring.
         let Some(switch) = switch(self.view, self.coverage) else {
             let message = format!("{}, which is being torn down", self.moved_text());
-            return self.raise(message, &self.start_advice(), None);
+            return self.build_alarm(message, &self.start_advice(), None);
         };
 
         // A missing group has no ready instance, so all its capacity is that of suspect ones.
         let has_suspect = self.missing.iter().any(|group| group.capacity > 0);
         if !has_suspect {
-            return self.raise(self.moved_text(), "To make that the route", Some(switch));
+            return self.build_alarm(self.moved_text(), "To make that the route", Some(switch));
         }
 
         let service = &self.view.service;
         let missing = names(&self.missing);
-        let carrying = names(&self.carrying);
+        let serving = names(&self.serving);
         let message = format!(
-            "no instance of {missing} is ready: xDS and DNS clients of {service} call {carrying}"
+            "no instance of {missing} is ready: xDS and DNS clients of {service} call {serving}"
         );
         let advice = format!("Suspect instances of {missing} may come back. If they are gone");
-        self.raise(message, &advice, Some(switch))
+        self.build_alarm(message, &advice, Some(switch))
     }
 
     /// Creates an alarm about all missing groups. Its field `group` is set if there is only one.
-    fn raise(&self, message: String, advice: &str, action: Option<Action>) -> Alarm {
+    fn build_alarm(&self, message: String, advice: &str, action: Option<Action>) -> Alarm {
         let kind = if self.coverage.level == Level::Remote {
             AlarmKind::FailedOver
         } else if self.is_served() {
@@ -224,7 +224,7 @@ impl<'a> RouteGap<'a> {
 
     /// Whether a group that gets calls has a ready instance.
     fn is_served(&self) -> bool {
-        self.carrying.iter().any(is_ready)
+        self.serving.iter().any(is_ready)
     }
 
     fn outage_text(&self) -> String {
@@ -239,8 +239,8 @@ impl<'a> RouteGap<'a> {
     fn moved_text(&self) -> String {
         let service = &self.view.service;
         let missing = names(&self.missing);
-        let carrying = names(&self.carrying);
-        format!("no instance of {missing} is ready: all calls to {service} go to {carrying}")
+        let serving = names(&self.serving);
+        format!("no instance of {missing} is ready: all calls to {service} go to {serving}")
     }
 
     fn start_advice(&self) -> String {
@@ -459,7 +459,7 @@ mod tests {
     #[test]
     fn lost_canary_names_where_its_calls_go() {
         let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
-        catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
+        catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
         catalog.declare("v2-0", DeclaredStatus::Draining);
         assert_alarm(
             &catalog,

@@ -183,7 +183,7 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
 /// Without such alarms, adds the alarm about a recovered split, if there is one.
 fn adapt_to_rollout(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
     for alarm in alarms.iter_mut() {
-        rollback_advice::correct(alarm, &view.service, stored);
+        rollback_advice::adjust(alarm, &view.service, stored);
     }
 
     if let Some(rollout_alarms) = &stored.rollout_alarms {

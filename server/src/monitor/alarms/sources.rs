@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, AlarmKind, SourceStatus, StaleNamespace};
 use trimtab_registry::notice::Verb;
-use trimtab_registry::plural::counted;
+use trimtab_registry::plural::pluralize;
 use trimtab_registry::printable::quoted;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::view::ServiceView;
@@ -13,10 +13,10 @@ use super::{action, alarm, command, since};
 
 /// The time of silence after which a source has an alarm. A restart of a sync or of an apiserver
 /// takes less time, so it raises none.
-const SILENT_AFTER: Duration = Duration::from_secs(30);
+const STALE_AFTER: Duration = Duration::from_secs(30);
 
-pub(in crate::monitor) fn is_silent(source: &SourceStatus) -> bool {
-    source.stale_for() >= Some(SILENT_AFTER) || silent(source, 0).next().is_some()
+pub(in crate::monitor) fn is_stale(source: &SourceStatus) -> bool {
+    source.stale_for() >= Some(STALE_AFTER) || stale_alarms(source, 0).next().is_some()
 }
 
 /// Whether a source is a link. A silent link gets no alarm here, because each service that allows
@@ -26,7 +26,7 @@ fn is_link(source: &str) -> bool {
 }
 
 /// The alarms of a source and of its namespaces.
-pub(in crate::monitor) fn silent(
+pub(in crate::monitor) fn stale_alarms(
     source: &SourceStatus,
     now_ms: u64,
 ) -> impl Iterator<Item = Alarm> {
@@ -51,7 +51,7 @@ fn namespace_alarm(source: &str, namespace: &StaleNamespace, now_ms: u64) -> Opt
     // watched has no such time, and gets its alarm at once.
     let time = namespace.stale_for();
     let (cause, advice) = match time {
-        Some(time) if time < SILENT_AFTER => return None,
+        Some(time) if time < STALE_AFTER => return None,
         Some(_) => (
             format!("cannot read namespace {name}: {}", quoted(problem)),
             "Restore the rights of the sync. If the namespace is gone, take it off sync.namespaces, and",
@@ -66,7 +66,7 @@ fn namespace_alarm(source: &str, namespace: &StaleNamespace, now_ms: u64) -> Opt
     Some(Alarm {
         details: vec![format!(
             "The registry keeps its {} unchanged, and new ones get no calls",
-            counted(instances, "instance")
+            pluralize(instances, "instance")
         )],
         advice: advice.to_owned(),
         action: command(format!("trimtab source remove {source}/{name}")),
@@ -80,13 +80,13 @@ fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
         return None;
     }
 
-    let time = source.stale_for().filter(|time| *time >= SILENT_AFTER)?;
+    let time = source.stale_for().filter(|time| *time >= STALE_AFTER)?;
     let SourceStatus {
         name, instances, ..
     } = source;
     let effect = format!(
         "The registry keeps its {} unchanged, also those that have ended, and new ones get no calls",
-        counted(instances, "instance")
+        pluralize(instances, "instance")
     );
 
     let seconds = time.as_secs();

@@ -22,14 +22,14 @@ const STATUSES_MAX: usize = 10;
 
 /// Adds the lists to a description. `part_of` returns the release to which a caller belongs.
 pub(in crate::monitor) fn add(
-    described: &mut DescribeResponse,
+    description: &mut DescribeResponse,
     view: &ServiceView,
     details: &ServiceDetails,
     facts: &Facts,
     part_of: impl Fn(&CallerAck) -> String,
 ) {
-    let load = facts.load.of(&view.service);
-    for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
+    let load = facts.load.for_service(&view.service);
+    for (status, (group, _)) in description.groups.iter_mut().zip(&view.groups) {
         let in_flight = facts.callers.in_flight(&view.service, group);
         let requests = in_flight.iter().map(|(_, requests)| *requests);
         status.in_flight = requests.fold(0, u64::saturating_add);
@@ -40,21 +40,21 @@ pub(in crate::monitor) fn add(
     }
 
     let instances = view.instances.iter();
-    described.instances = instances.map(|instance| detail(instance, load)).collect();
-    described.drained.clone_from(&details.stored.drained);
+    description.instances = instances.map(|instance| detail(instance, load)).collect();
+    description.drained.clone_from(&details.stored.drained);
 
     let callers: Vec<&CallerAck> = facts.callers.callers_of(&view.service).collect();
-    described.unsupported = unsupported_settings::list(&view.route, &callers);
-    described
+    description.unsupported = unsupported_settings::list(&view.route, &callers);
+    description
         .unreachable_replicas
         .clone_from(&facts.acks.unreachable);
 
-    let behind = lagging_callers::list(&facts.acks, &details.stored.changes);
-    described.lagging_callers = lagging_callers::messages(&behind);
+    let lagging = lagging_callers::list(&facts.acks, &details.stored.changes);
+    description.lagging_callers = lagging_callers::messages(&lagging);
 
     let third_party = third_party_callers(&view.service, &facts.callers);
-    described.third_party_callers_total = third_party.len() as u32;
-    described.third_party_callers = third_party
+    description.third_party_callers_total = third_party.len() as u32;
+    description.third_party_callers = third_party
         .into_iter()
         .take(THIRD_PARTY_CALLERS_MAX)
         .map(|caller| third_party_caller(caller, part_of(caller)))
@@ -94,8 +94,8 @@ fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
 }
 
 fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
-    let of_group = load.instances.get(instance.group());
-    let faults = of_group.and_then(|instances| instances.get(instance.id()));
+    let group_instances = load.instances.get(instance.group());
+    let faults = group_instances.and_then(|instances| instances.get(instance.id()));
     let has_lease = instance.origin().is_none();
     let ttl = Duration::from_millis(instance.ttl().as_millis());
     let not_ready = instance.not_ready.as_deref();
@@ -139,11 +139,11 @@ mod tests {
             state: ServiceState::Routed(view.clone()),
             details: ServiceDetails::default(),
         };
-        let mut described = describe(&service, &facts);
-        add(&mut described, &view, &service.details, &facts, |_| {
+        let mut description = describe(&service, &facts);
+        add(&mut description, &view, &service.details, &facts, |_| {
             String::new()
         });
-        described
+        description
     }
 
     fn caller(id: &str, kind: &str, revision: u64, nack_message: &str) -> CallerAck {
@@ -171,19 +171,19 @@ mod tests {
         ] {
             cluster.add_ack(caller);
         }
-        let described = with_callers(cluster);
-        let ids = described
+        let description = with_callers(cluster);
+        let ids = description
             .third_party_callers
             .iter()
             .map(|caller| caller.caller_id.as_str());
         assert_eq!(ids.collect::<Vec<_>>(), ["d", "c", "b"]);
         assert_eq!(
-            (described.callers, described.third_party_callers_total),
+            (description.callers, description.third_party_callers_total),
             (4, 3)
         );
         let alarm = "1 of the callers reject updates and keep their last configuration; \
                      \"web-d (gRPC Go 1.80)\": \"no such policy\"";
-        assert_eq!(described.alarms[0].message, alarm);
+        assert_eq!(description.alarms[0].message, alarm);
     }
 
     #[test]
@@ -193,8 +193,11 @@ mod tests {
             let caller = caller(&number.to_string(), "envoy 1.40", 1, "");
             cluster.add_ack(caller);
         }
-        let described = with_callers(cluster);
-        assert_eq!(described.third_party_callers.len(), THIRD_PARTY_CALLERS_MAX);
-        assert_eq!(described.third_party_callers_total, 150);
+        let description = with_callers(cluster);
+        assert_eq!(
+            description.third_party_callers.len(),
+            THIRD_PARTY_CALLERS_MAX
+        );
+        assert_eq!(description.third_party_callers_total, 150);
     }
 }

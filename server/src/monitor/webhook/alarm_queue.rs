@@ -11,17 +11,17 @@ use crate::monitor::alarms::causes;
 /// The time after the first failures by which the callers of all dependencies have reported. It
 /// also covers two periods of the history of calls, which show whether an instance only seems
 /// faulty because callers have ejected the others.
-const CAUSE_KNOWN_MS: u64 = 4_500;
+const ROOT_CAUSE_DELAY_MS: u64 = 4_500;
 
 /// A symptom ends within this time after its cause. Otherwise it is sent as an alarm of its own.
-const SYMPTOM_ENDS_MS: u64 = 20_000;
+const SYMPTOM_GRACE_MS: u64 = 20_000;
 
 /// After an election, callers and sources need this time to reach the new leader and to show their
 /// problems again.
-const ELECTION_SETTLES_MS: u64 = 60_000;
+const ELECTION_GRACE_MS: u64 = 60_000;
 
 /// A link imports the instances of a service within this time after `source allow`.
-const LINK_STARTS_MS: u64 = 10_000;
+const LINK_STARTUP_GRACE_MS: u64 = 10_000;
 
 /// Maximum number of waiting events of one alarm. The limit is needed because an alarm can begin
 /// and end again and again.
@@ -38,7 +38,7 @@ pub(super) struct AlarmQueue {
     sent: BTreeMap<String, Alarm>,
     /// The symptoms that are not sent, each with the last time at which its cause was sent and had
     /// not ended.
-    left_out: BTreeMap<String, u64>,
+    suppressed: BTreeMap<String, u64>,
     /// The alarms from before the election, each with the time until which its end is not certain.
     inherited: BTreeMap<String, u64>,
 }
@@ -49,15 +49,15 @@ enum Decision {
     Send,
     Wait,
     /// The event waits, and is dropped together with the next event, which undoes it.
-    Withhold,
+    Suppress,
 }
 
 impl AlarmQueue {
-    /// Adds a change, if its alarm needs a person. `has_all_requests` says whether the group of the
+    /// Adds a change, if its alarm needs a person. `has_all_traffic` says whether the group of the
     /// alarm has all weight now.
-    pub(super) fn push(&mut self, changed: AlarmChange, has_all_requests: bool) {
-        let subject = event::subject_of_alarm(&changed.alarm);
-        let needs_person = match changed.alarm.kind() {
+    pub(super) fn push(&mut self, changed: AlarmChange, has_all_traffic: bool) {
+        let subject = event::alarm_subject(&changed.alarm);
+        let should_notify = match changed.alarm.kind() {
             // The status can be from before this replica's election, so the alarm may be over
             // already.
             AlarmKind::NoLeader => false,
@@ -69,18 +69,18 @@ impl AlarmQueue {
             // The end of such an alarm usually comes from a rollback, so the weight is gone then.
             AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => match changed.change
             {
-                Change::Ended => self.has_begun(&subject),
-                Change::Found | Change::Began => has_all_requests,
+                Change::Resolved => self.is_firing(&subject),
+                Change::AlreadyFiring | Change::Fired => has_all_traffic,
             },
             _ => changed.alarm.severity() == Severity::Critical,
         };
-        if !needs_person {
+        if !should_notify {
             return;
         }
 
-        if changed.change == Change::Found {
+        if changed.change == Change::AlreadyFiring {
             self.inherited
-                .insert(subject.clone(), changed.at_ms + ELECTION_SETTLES_MS);
+                .insert(subject.clone(), changed.at_ms + ELECTION_GRACE_MS);
         }
 
         let queue = self.waiting.entry(subject).or_default();
@@ -93,9 +93,9 @@ impl AlarmQueue {
     }
 
     /// Whether the last event of a subject, sent or waiting, is a begin.
-    fn has_begun(&self, subject: &str) -> bool {
+    fn is_firing(&self, subject: &str) -> bool {
         match self.waiting.get(subject).and_then(VecDeque::back) {
-            Some(last) => last.change != Change::Ended,
+            Some(last) => last.change != Change::Resolved,
             None => self.sent.contains_key(subject),
         }
     }
@@ -118,12 +118,12 @@ impl AlarmQueue {
 
         let mut events = Vec::new();
         for (subject, mut changed) in oldest {
-            if changed.change != Change::Ended {
+            if changed.change != Change::Resolved {
                 changed.alarm = newest(changed.alarm, current.clone());
             }
 
-            let decision = if self.is_covered(&changed, current.clone()) {
-                Decision::Withhold
+            let decision = if self.is_inhibited(&changed, current.clone()) {
+                Decision::Suppress
             } else {
                 self.decide(&subject, &changed, status_ms)
             };
@@ -132,15 +132,15 @@ impl AlarmQueue {
             if decision == Decision::Send {
                 queue.pop_front();
                 events.push(self.record(subject, changed, current.clone()));
-            } else if decision == Decision::Withhold && queue.len() >= 2 {
+            } else if decision == Decision::Suppress && queue.len() >= 2 {
                 // The last leader may have sent the begin of an inherited alarm, so its end stays.
-                let dropped = if changed.change == Change::Found {
+                let dropped = if changed.change == Change::AlreadyFiring {
                     1
                 } else {
                     2
                 };
                 queue.drain(..dropped);
-                self.left_out.remove(&subject);
+                self.suppressed.remove(&subject);
             }
         }
 
@@ -149,7 +149,7 @@ impl AlarmQueue {
     }
 
     /// Whether another current alarm of the same service makes this event redundant or false.
-    fn is_covered<'a>(
+    fn is_inhibited<'a>(
         &self,
         changed: &AlarmChange,
         current: impl Iterator<Item = &'a Alarm>,
@@ -159,16 +159,16 @@ impl AlarmQueue {
             ServiceDown,
         };
 
-        let mut of_service = current.filter(|other| other.service == changed.alarm.service);
+        let mut service_alarms = current.filter(|other| other.service == changed.alarm.service);
         match (changed.change, changed.alarm.kind()) {
             // An outage that takes another form has not ended. The receiver must first know that
             // form.
-            (Change::Ended, ServiceDown | FailedOver) => of_service.any(|other| {
+            (Change::Resolved, ServiceDown | FailedOver) => service_alarms.any(|other| {
                 matches!(other.kind(), ServiceDown | FailedOver | GroupDown)
-                    && !self.sent.contains_key(&event::subject_of_alarm(other))
+                    && !self.sent.contains_key(&event::alarm_subject(other))
             }),
-            (Change::Found | Change::Began, ReleaseHighErrorRate | ReleaseHighLatency) => {
-                of_service.any(|other| other.kind() == HighErrorRate)
+            (Change::AlreadyFiring | Change::Fired, ReleaseHighErrorRate | ReleaseHighLatency) => {
+                service_alarms.any(|other| other.kind() == HighErrorRate)
             }
             _ => false,
         }
@@ -177,9 +177,9 @@ impl AlarmQueue {
     fn decide(&mut self, subject: &str, changed: &AlarmChange, status_ms: u64) -> Decision {
         // Soon after an election, an alarm can seem to have ended only because its problem was not
         // reported to the new leader yet.
-        if changed.change == Change::Ended {
+        if changed.change == Change::Resolved {
             return if self.inherited.contains_key(subject) {
-                Decision::Withhold
+                Decision::Suppress
             } else {
                 Decision::Send
             };
@@ -191,42 +191,42 @@ impl AlarmQueue {
         let age_ms = status_ms.abs_diff(changed.at_ms);
         match changed.alarm.kind() {
             AlarmKind::HighErrorRate | AlarmKind::ServiceDown | AlarmKind::ReleaseHighErrorRate
-                if age_ms < CAUSE_KNOWN_MS =>
+                if age_ms < ROOT_CAUSE_DELAY_MS =>
             {
                 Decision::Wait
             }
-            AlarmKind::FailoverUnavailable if age_ms < LINK_STARTS_MS => Decision::Withhold,
+            AlarmKind::FailoverUnavailable if age_ms < LINK_STARTUP_GRACE_MS => Decision::Suppress,
             _ => self.decide_symptom(subject, &changed.alarm, status_ms),
         }
     }
 
     /// Leaves a symptom out while its cause has been sent and has not ended.
     fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_ms: u64) -> Decision {
-        let is_of_cause = |other: &Alarm| {
+        let is_cause = |other: &Alarm| {
             !alarm.likely_cause.is_empty()
                 && other.service == alarm.likely_cause
-                && causes::is_trouble(other)
+                && causes::is_health_alarm(other)
         };
 
         // The cause was sent and has not ended, so the receiver already knows of the incident.
-        if self.sent.values().any(is_of_cause) {
-            self.left_out.insert(subject.to_owned(), status_ms);
-            return Decision::Withhold;
+        if self.sent.values().any(is_cause) {
+            self.suppressed.insert(subject.to_owned(), status_ms);
+            return Decision::Suppress;
         }
 
         // The cause may be about to be sent, so the symptom waits for that decision.
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
         if oldest.any(|other| {
-            is_of_cause(&other.alarm) && status_ms.abs_diff(other.at_ms) < SYMPTOM_ENDS_MS
+            is_cause(&other.alarm) && status_ms.abs_diff(other.at_ms) < SYMPTOM_GRACE_MS
         }) {
             return Decision::Wait;
         }
 
         // The cause has ended, was never sent, or is not named any more. A symptom that was left
         // out gets some time to end too, before it is sent as an alarm of its own.
-        match self.left_out.get(subject) {
-            Some(covered_ms) if status_ms.abs_diff(*covered_ms) < SYMPTOM_ENDS_MS => {
-                Decision::Withhold
+        match self.suppressed.get(subject) {
+            Some(covered_ms) if status_ms.abs_diff(*covered_ms) < SYMPTOM_GRACE_MS => {
+                Decision::Suppress
             }
             _ => Decision::Send,
         }
@@ -238,9 +238,9 @@ impl AlarmQueue {
         changed: AlarmChange,
         current: impl Iterator<Item = &'a Alarm>,
     ) -> Event {
-        self.left_out.remove(&subject);
+        self.suppressed.remove(&subject);
 
-        let alarm = if changed.change == Change::Ended {
+        let alarm = if changed.change == Change::Resolved {
             self.sent.remove(&subject).unwrap_or(changed.alarm)
         } else {
             let alarm = with_advice(changed.alarm, current);
@@ -254,8 +254,8 @@ impl AlarmQueue {
 /// The alarm as it is now, or as it began if it has ended.
 fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
     let key = AlarmKey::new(&alarm);
-    let mut of_service = current.filter(|other| other.service == alarm.service);
-    of_service
+    let mut service_alarms = current.filter(|other| other.service == alarm.service);
+    service_alarms
         .find(|other| AlarmKey::new(other) == key)
         .cloned()
         .unwrap_or(alarm)
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn alarm_about_failed_calls_waits_for_its_cause_also_after_an_election() {
-        for begin in [Change::Began, Change::Found] {
+        for begin in [Change::Fired, Change::AlreadyFiring] {
             let mut queue = AlarmQueue::default();
             queue.push(changed(begin, 1_000), true);
             assert_eq!(texts(&mut queue, 5_000, &[failing("calls fail")]), [""; 0]);
@@ -321,7 +321,7 @@ mod tests {
                 ["Alarm of shop: pay is the cause"]
             );
             assert_eq!(texts(&mut queue, 9_000, &later), [""; 0]);
-            queue.push(changed(Change::Ended, 64_000), true);
+            queue.push(changed(Change::Resolved, 64_000), true);
             assert_eq!(
                 texts(&mut queue, 64_000, &[]),
                 ["This alarm of shop has ended. It said: pay is the cause"]
@@ -343,11 +343,11 @@ mod tests {
         queue.push(
             AlarmChange {
                 alarm: symptom(),
-                ..changed(Change::Began, 0)
+                ..changed(Change::Fired, 0)
             },
             true,
         );
-        queue.push(changed(Change::Began, 2_000), true);
+        queue.push(changed(Change::Fired, 2_000), true);
 
         let both = [failing("calls fail"), symptom()];
         assert_eq!(texts(&mut queue, 5_000, &both), [""; 0]);
@@ -357,7 +357,7 @@ mod tests {
         );
         assert_eq!(texts(&mut queue, 90_000, &both), [""; 0]);
 
-        queue.push(changed(Change::Ended, 95_000), true);
+        queue.push(changed(Change::Resolved, 95_000), true);
         assert_eq!(texts(&mut queue, 95_000, &[symptom()]).len(), 1);
         queue
     }
@@ -368,7 +368,7 @@ mod tests {
         queue.push(
             AlarmChange {
                 alarm: symptom(),
-                ..changed(Change::Ended, 100_000)
+                ..changed(Change::Resolved, 100_000)
             },
             true,
         );
@@ -388,8 +388,8 @@ mod tests {
     #[test]
     fn symptom_that_no_longer_names_its_cause_pages() {
         let mut queue = AlarmQueue::default();
-        queue.push(changed(Change::Began, 0), true);
-        queue.push(change_of(Change::Began, symptom(), 0), true);
+        queue.push(changed(Change::Fired, 0), true);
+        queue.push(change_of(Change::Fired, symptom(), 0), true);
         let mut both = [failing("calls fail"), symptom()];
         assert_eq!(texts(&mut queue, 5_000, &both).len(), 1);
         assert_eq!(texts(&mut queue, 6_000, &both), [""; 0]);
@@ -421,10 +421,13 @@ mod tests {
     fn failover_does_not_end_while_the_service_is_still_down() {
         let failover = [of_kind(AlarmKind::FailedOver, Severity::Critical)];
         let mut queue = AlarmQueue::default();
-        queue.push(change_of(Change::Began, failover[0].clone(), 0), true);
+        queue.push(change_of(Change::Fired, failover[0].clone(), 0), true);
         assert_eq!(texts(&mut queue, 0, &failover).len(), 1);
 
-        queue.push(change_of(Change::Ended, failover[0].clone(), 9_000), true);
+        queue.push(
+            change_of(Change::Resolved, failover[0].clone(), 9_000),
+            true,
+        );
         let down = [of_kind(AlarmKind::GroupDown, Severity::Error)];
         assert_eq!(texts(&mut queue, 9_000, &down), [""; 0]);
         assert_eq!(texts(&mut queue, 20_000, &[]).len(), 1);
@@ -436,22 +439,25 @@ mod tests {
             AlarmKind::ReleaseHighErrorRate,
             AlarmKind::ReleaseHighLatency,
         ] {
-            for has_all_requests in [false, true] {
+            for has_all_traffic in [false, true] {
                 let current = [of_kind(kind, Severity::Error)];
                 let mut queue = AlarmQueue::default();
                 queue.push(
-                    change_of(Change::Began, current[0].clone(), 0),
-                    has_all_requests,
+                    change_of(Change::Fired, current[0].clone(), 0),
+                    has_all_traffic,
                 );
                 assert_eq!(
                     texts(&mut queue, 5_000, &current).len(),
-                    usize::from(has_all_requests)
+                    usize::from(has_all_traffic)
                 );
 
-                queue.push(change_of(Change::Ended, current[0].clone(), 9_000), false);
+                queue.push(
+                    change_of(Change::Resolved, current[0].clone(), 9_000),
+                    false,
+                );
                 assert_eq!(
                     texts(&mut queue, 9_000, &[]).len(),
-                    usize::from(has_all_requests)
+                    usize::from(has_all_traffic)
                 );
             }
         }
@@ -463,7 +469,7 @@ mod tests {
         queue.push(
             AlarmChange {
                 alarm: symptom(),
-                ..changed(Change::Began, 0)
+                ..changed(Change::Fired, 0)
             },
             true,
         );
@@ -477,12 +483,12 @@ mod tests {
     fn alarm_that_a_new_leader_loses_for_some_seconds_does_not_end() {
         let mut queue = AlarmQueue::default();
         let current = [failing("calls fail")];
-        queue.push(changed(Change::Found, 0), true);
+        queue.push(changed(Change::AlreadyFiring, 0), true);
         assert_eq!(texts(&mut queue, 5_000, &current).len(), 1);
 
-        queue.push(changed(Change::Ended, 5_000), true);
+        queue.push(changed(Change::Resolved, 5_000), true);
         assert_eq!(texts(&mut queue, 7_000, &[]), [""; 0]);
-        queue.push(changed(Change::Began, 15_000), true);
+        queue.push(changed(Change::Fired, 15_000), true);
         assert_eq!(texts(&mut queue, 15_000, &current), [""; 0]);
         assert_eq!(texts(&mut queue, 90_000, &current), [""; 0]);
     }
@@ -490,8 +496,8 @@ mod tests {
     #[test]
     fn alarm_that_ends_while_it_waits_is_sent_before_its_end() {
         let mut queue = AlarmQueue::default();
-        queue.push(changed(Change::Began, 1_000), true);
-        queue.push(changed(Change::Ended, 2_000), true);
+        queue.push(changed(Change::Fired, 1_000), true);
+        queue.push(changed(Change::Resolved, 2_000), true);
         assert_eq!(texts(&mut queue, 6_000, &[]), ["Alarm of shop: calls fail"]);
         assert_eq!(
             texts(&mut queue, 6_000, &[]),

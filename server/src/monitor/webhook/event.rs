@@ -21,7 +21,7 @@ pub(super) struct Event {
     pub(super) confirmation: Option<ConfirmNotification>,
 }
 
-pub(super) fn subject_of(rollout: &Rollout) -> String {
+pub(super) fn rollout_subject(rollout: &Rollout) -> String {
     format!("rollout-{}", rollout.id)
 }
 
@@ -32,22 +32,22 @@ impl Event {
         rollout: &Rollout,
         change: &Notification,
     ) -> Event {
-        let (kind, what) = kind_and_phrase(change);
+        let (kind, phrase) = kind_and_phrase(change);
         let canaries: Vec<String> = rollout
             .canaries
             .iter()
             .map(|canary| format!("{} {}", canary.service, canary.group))
             .collect();
-        let mut text = format!("The {} of {} {what}", rollout.noun(), canaries.join(", "));
+        let mut text = format!("The {} of {} {phrase}", rollout.noun(), canaries.join(", "));
         if !change.message.is_empty() {
             text.extend([": ", &change.message]);
         }
 
-        let mut described = describe(registry, rollout, None, None);
+        let mut description = describe(registry, rollout, None, None);
         // The output of a check can contain secrets.
-        described.check_output.clear();
+        description.check_output.clear();
 
-        let subject = subject_of(rollout);
+        let subject = rollout_subject(rollout);
         let id = format!("{subject}-{}-{cluster:x}", change.revision);
         Event {
             message: Message {
@@ -55,7 +55,7 @@ impl Event {
                 kind,
                 at_ms: change.at_ms,
                 text,
-                data: json!({ "rollout": described }),
+                data: json!({ "rollout": description }),
             },
             confirmation: Some(ConfirmNotification {
                 id: rollout.id,
@@ -80,7 +80,7 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
             "rollout.taken_over",
             "was taken over, and is no longer judged".to_owned(),
         ),
-        NotificationKind::CanaryWorse => (
+        NotificationKind::CanaryDegraded => (
             "rollout.canary_degraded",
             format!(
                 "has found that the new release is worse, and it still has {share}% of the calls"
@@ -91,15 +91,15 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
             format!("was rolled back at {share}%"),
         ),
         NotificationKind::Passed => ("rollout.passed", format!("passed at {share}%")),
-        NotificationKind::Shipped => ("rollout.completed", "has shipped".to_owned()),
-        NotificationKind::ControlWorse => (
+        NotificationKind::Completed => ("rollout.completed", "has shipped".to_owned()),
+        NotificationKind::ControlDegraded => (
             "rollout.control_degraded",
             "has found that the old release is worse, so a rollback may do harm".to_owned(),
         ),
     }
 }
 
-pub(super) fn subject_of_alarm(alarm: &Alarm) -> String {
+pub(super) fn alarm_subject(alarm: &Alarm) -> String {
     let key = format!("{:?}", AlarmKey::new(alarm));
     format!("alarm-{:x}", checksum(key.as_bytes()))
 }
@@ -108,14 +108,16 @@ pub(super) fn from_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
     let service = Some(alarm.service.as_str()).filter(|service| !service.is_empty());
     let name = service.unwrap_or("the registry");
     let (kind, text) = match change {
-        Change::Found | Change::Began => ("alarm.firing", format!("Alarm of {name}: {alarm}")),
-        Change::Ended => (
+        Change::AlreadyFiring | Change::Fired => {
+            ("alarm.firing", format!("Alarm of {name}: {alarm}"))
+        }
+        Change::Resolved => (
             "alarm.resolved",
             format!("This alarm of {name} has ended. It said: {}", alarm.message),
         ),
     };
 
-    let subject = subject_of_alarm(alarm);
+    let subject = alarm_subject(alarm);
     Event {
         message: Message {
             id: format!("{subject}-{at_ms}"),

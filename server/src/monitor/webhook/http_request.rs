@@ -29,7 +29,7 @@ const REQUESTS_MAX: usize = 8;
 const KEY_BYTES_MIN: usize = 24;
 
 /// A failure is shown for this time, unless a later request succeeds.
-const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(60 * 60);
+const FAILURE_RETENTION: Duration = Duration::from_secs(60 * 60);
 
 /// The flags of the webhook.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +74,7 @@ pub struct Sender {
     last_failure: Mutex<Option<Failure>>,
     /// When and why the last event was given up. The success of a later event does not clear this
     /// field.
-    last_loss: Mutex<Option<Failure>>,
+    last_drop: Mutex<Option<Failure>>,
     pub(crate) failures: Counter,
 }
 
@@ -99,7 +99,7 @@ pub enum WebhookError {
     #[error("{0} must have one line with the value of the header, such as: Bearer TOKEN")]
     Authorization(PathBuf),
     #[error("--webhook-key-file and --webhook-authorization-file need --webhook-url-file")]
-    WithoutUrl,
+    MissingUrl,
     #[error("the request failed: {0}")]
     Request(String),
     #[error("the receiver answered with {status}")]
@@ -130,7 +130,7 @@ impl Sender {
     pub(crate) async fn new(settings: WebhookSettings) -> Result<Option<Sender>, WebhookError> {
         let Some(url_file) = settings.url_file.clone() else {
             if settings.key_file.is_some() || settings.authorization_file.is_some() {
-                return Err(WebhookError::WithoutUrl);
+                return Err(WebhookError::MissingUrl);
             }
             return Ok(None);
         };
@@ -140,7 +140,7 @@ impl Sender {
             settings,
             requests: Semaphore::new(REQUESTS_MAX),
             last_failure: Mutex::default(),
-            last_loss: Mutex::default(),
+            last_drop: Mutex::default(),
             failures: Counter::default(),
         };
         // This request is not sent: building it reads and checks all files.
@@ -168,25 +168,25 @@ impl Sender {
     }
 
     /// Records that an event is not sent again.
-    pub(crate) fn record_loss(&self, message: &Message, error: &WebhookError) {
+    pub(crate) fn record_drop(&self, message: &Message, error: &WebhookError) {
         let reason = format!("an event {} was dropped, because {error}", message.kind);
-        *self.last_loss.lock() = Some(Failure {
+        *self.last_drop.lock() = Some(Failure {
             at: Instant::now(),
             reason,
         });
     }
 
     /// Forgets the last lost event, after an operator has tested the webhook.
-    pub(crate) fn forget_loss(&self) {
-        *self.last_loss.lock() = None;
+    pub(crate) fn clear_last_drop(&self) {
+        *self.last_drop.lock() = None;
     }
 
     /// Why the last request has failed or an event was lost, if that was within the last hour.
     pub(crate) fn failure(&self) -> Option<String> {
         let failure = self.last_failure.lock().clone();
-        let loss = self.last_loss.lock().clone();
+        let loss = self.last_drop.lock().clone();
         let newest = failure.max(loss)?;
-        (newest.at.elapsed() < FAILURE_SHOWN_FOR).then_some(newest.reason)
+        (newest.at.elapsed() < FAILURE_RETENTION).then_some(newest.reason)
     }
 
     fn body(&self, cluster_id: u64, message: &Message) -> String {
@@ -194,7 +194,7 @@ impl Sender {
             "" => format!("{cluster_id:016x}"),
             name => name.to_owned(),
         };
-        let text = without_mentions(&format!("[{cluster}] {}", message.text));
+        let text = escape_mentions(&format!("[{cluster}] {}", message.text));
         let at = UNIX_EPOCH + Duration::from_millis(message.at_ms);
 
         let body = match self.settings.format {
@@ -216,14 +216,17 @@ impl Sender {
         let request = self.request(id, body).await?;
         let response = timeout(TIMEOUT, http_client::send(request))
             .await
-            .map_err(failed)?
+            .map_err(request_error)?
             .map_err(WebhookError::Request)?;
 
         match response.status() {
             status if status.is_success() => Ok(()),
             status => Err(WebhookError::Status {
                 status,
-                retry_after: response.headers().get(RETRY_AFTER).and_then(delay),
+                retry_after: response
+                    .headers()
+                    .get(RETRY_AFTER)
+                    .and_then(parse_retry_after),
             }),
         }
     }
@@ -248,7 +251,7 @@ impl Sender {
             request = request.header("webhook-signature", format!("v1,{signature}"));
         }
 
-        request.body(body.to_owned()).map_err(failed)
+        request.body(body.to_owned()).map_err(request_error)
     }
 }
 
@@ -282,7 +285,7 @@ async fn read_key(path: &Path) -> Result<hmac::Key, WebhookError> {
 }
 
 /// Reads `Retry-After`, which has a number of seconds or a date.
-fn delay(value: &HeaderValue) -> Option<Duration> {
+fn parse_retry_after(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?;
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
@@ -295,7 +298,7 @@ fn delay(value: &HeaderValue) -> Option<Duration> {
 /// Disables mentions in a text. The text can have a reason that any deployer has written. In chat
 /// programs, `<!channel>`, `<users/all>` and `@all` notify everyone. A space of width zero after
 /// the sign prevents that.
-fn without_mentions(text: &str) -> String {
+fn escape_mentions(text: &str) -> String {
     text.replace('<', "<\u{200b}").replace('@', "@\u{200b}")
 }
 
@@ -309,6 +312,6 @@ async fn read(path: &Path) -> Result<String, WebhookError> {
     }
 }
 
-fn failed(error: impl Error) -> WebhookError {
-    WebhookError::Request(http_client::with_causes(error))
+fn request_error(error: impl Error) -> WebhookError {
+    WebhookError::Request(http_client::error_chain(error))
 }

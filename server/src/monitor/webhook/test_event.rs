@@ -37,7 +37,7 @@ impl Monitor {
             ))
         })?;
 
-        sender.forget_loss();
+        sender.clear_last_drop();
         Ok(TestWebhookResponse { replica_id })
     }
 }

@@ -12,9 +12,9 @@ use crate::net::admission::limits::subscriptions_max;
 use crate::net::admission::methods::{Method, Methods};
 use crate::net::admission::pressure_level::MemoryPressure;
 use crate::net::admission::quota::{Quota, Quotas};
-use crate::net::admission::refusal::Refusals;
+use crate::net::admission::rejection::RejectionMetrics;
 use crate::net::admission::request_metrics::RequestMetrics;
-use crate::net::admission::unsent::Unsent;
+use crate::net::admission::unsent::UnsentBytes;
 
 /// The state of admission, which all ports of a replica share.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct Admission {
     /// The memory that the process may use, in bytes.
     pub(super) memory_limit: Option<usize>,
     pub(super) methods: Methods,
-    pub(crate) refusals: Refusals,
+    pub(crate) rejections: RejectionMetrics,
     pub(crate) requests: RequestMetrics,
     quotas: Quotas,
     callers: Arc<ConnectedCallers>,
@@ -35,13 +35,13 @@ pub(crate) struct Connection {
     pub(crate) client: Arc<ClientConnection>,
     /// The quota of the client. `None` if the client is no tenant.
     pub(crate) quota: Option<Arc<Quota>>,
-    pub(crate) unsent: Unsent,
+    pub(crate) unsent: UnsentBytes,
     /// Set when the first caller on the connection is admitted.
     pub(super) subscribed: OnceLock<Protocol>,
 }
 
 /// A request on its way through the layers.
-pub(super) struct Call<B> {
+pub(super) struct ClassifiedRequest<B> {
     pub(super) connection: Arc<Connection>,
     pub(super) method: &'static Method,
     pub(super) request: Request<B>,
@@ -58,7 +58,7 @@ impl Admission {
             pressure: watch::Sender::new(MemoryPressure::Normal),
             memory_limit,
             methods,
-            refusals: Refusals::default(),
+            rejections: RejectionMetrics::default(),
             requests: RequestMetrics::default(),
             quotas: Quotas::new(subscriptions_max(memory_limit)),
             callers,
@@ -74,7 +74,7 @@ impl Admission {
             admission: Arc::clone(self),
             quota: self.quotas.for_client(&client),
             client,
-            unsent: Unsent::default(),
+            unsent: UnsentBytes::default(),
             subscribed: OnceLock::new(),
         })
     }

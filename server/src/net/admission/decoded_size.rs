@@ -10,7 +10,7 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 
 use crate::net::admission::limits::DECODED_BYTES_MAX;
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 
 /// The maximum depth of nested messages. prost has the same limit.
 const DEPTH_MAX: usize = 100;
@@ -39,7 +39,7 @@ pub fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
     let mut bytes = 0;
     match add_fields(&mut bytes, message, shape, 0) {
         Some(()) => Ok(()),
-        None if bytes > DECODED_BYTES_MAX => Err(Refusal::TooManyFields.into()),
+        None if bytes > DECODED_BYTES_MAX => Err(AdmissionError::TooManyFields.into()),
         None => Err(Status::invalid_argument("the request cannot be decoded")),
     }
 }

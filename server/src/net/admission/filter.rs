@@ -9,7 +9,7 @@ use futures_util::future::Either;
 use tonic::Status;
 use tower::Service;
 
-use crate::net::admission::connection::{Call, Connection};
+use crate::net::admission::connection::{ClassifiedRequest, Connection};
 use crate::net::admission::methods::Method;
 
 type Check = fn(&Connection, &Method, &http::Extensions) -> Result<(), Status>;
@@ -26,7 +26,9 @@ impl<S> Filter<S> {
     }
 }
 
-impl<S: Service<Call<B>, Error = Status>, B> Service<Call<B>> for Filter<S> {
+impl<S: Service<ClassifiedRequest<B>, Error = Status>, B> Service<ClassifiedRequest<B>>
+    for Filter<S>
+{
     type Response = S::Response;
     type Error = Status;
     type Future = Either<S::Future, Ready<Result<S::Response, Status>>>;
@@ -35,7 +37,7 @@ impl<S: Service<Call<B>, Error = Status>, B> Service<Call<B>> for Filter<S> {
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, call: Call<B>) -> Self::Future {
+    fn call(&mut self, call: ClassifiedRequest<B>) -> Self::Future {
         match (self.check)(&call.connection, call.method, call.request.extensions()) {
             Ok(()) => Either::Left(self.inner.call(call)),
             Err(status) => Either::Right(ready(Err(status))),

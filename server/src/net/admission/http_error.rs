@@ -25,7 +25,7 @@ impl HttpError {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        let details = ErrorDetails::of(&self.status);
+        let details = ErrorDetails::from_status(&self.status);
         json!({"error": {
             "code": self.code,
             "message": self.status.message(),
@@ -57,7 +57,7 @@ impl From<Status> for HttpError {
             Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "unauthenticated"),
             Code::PermissionDenied => (StatusCode::FORBIDDEN, "permission_denied"),
             Code::FailedPrecondition
-                if ErrorDetails::of(&status).reason == Some(Reason::NotReady) =>
+                if ErrorDetails::from_status(&status).reason == Some(Reason::NotReady) =>
             {
                 (StatusCode::CONFLICT, "not_ready")
             }

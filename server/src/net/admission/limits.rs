@@ -7,7 +7,7 @@ use trimtab_registry::limits::INSTANCES_MAX;
 // === Connections of a replica ===
 
 /// File descriptors for the replica itself: data files, other replicas, DNS and scrapes.
-const OWN_FILES: u64 = 224;
+const RESERVED_FILES: u64 = 224;
 
 /// Length of the accept queue. All callers of a lost replica connect at once.
 pub(crate) const BACKLOG: u32 = 1_024;
@@ -34,15 +34,15 @@ const HANDSHAKE_BYTES: usize = 128 << 10;
 pub(crate) const HANDSHAKES_MIN: usize = 128;
 const HANDSHAKES_MAX: usize = 4_096;
 
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = GREETING_TIMEOUT;
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = PREFACE_TIMEOUT;
 
 /// How long a new connection waits for the permit of an evicted one, whose task must run first.
 pub(crate) const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Connections of a process that may open this number of files.
 pub(crate) fn connections_max(files: u64) -> usize {
-    let own_files = OWN_FILES + http_connections_max(files, None) as u64;
-    let connections = files - own_files.min(files / 2);
+    let reserved_files = RESERVED_FILES + http_connections_max(files, None) as u64;
+    let connections = files - reserved_files.min(files / 2);
     // The limit of open files can be infinite, but a semaphore has a maximum number of permits.
     connections.min(1 << 28) as usize
 }
@@ -71,7 +71,7 @@ pub(crate) fn handshakes_max(memory_limit: Option<usize>) -> usize {
 
 /// Time for the HTTP/2 preface, or for the head of an HTTP/1.1 request. gRPC clients allow a
 /// connection the same time. A JVM loads classes after it has connected, which can take seconds.
-pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time between two HTTP/1.1 requests. Longer than the usual interval of Prometheus.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);

@@ -2,7 +2,7 @@
 //!
 //! Under pressure the replica stops to grow and keeps its callers. To close their connections would
 //! not help: they come back at once. Others act on the pressure too: `response_body`,
-//! `net::connection_limit` and `net::cut_off_slow_clients`.
+//! `net::connection_limit` and `net::slow_clients`.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::net::admission::limits::{
 };
 use crate::net::admission::methods::{Kind, Method};
 use crate::net::admission::pressure_level::MemoryPressure;
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 
 /// Keeps the pressure up to date. Returns at once without a memory limit, and on systems other
 /// than Linux.
@@ -39,7 +39,7 @@ pub(crate) async fn watch_memory(admission: Arc<Admission>) {
 
         // `RssAnon` leaves out the pages of files, which the system can drop. The read fails while
         // the process has no free file descriptor.
-        let Some(used) = size_in(status, "RssAnon:") else {
+        let Some(used) = read_size(status, "RssAnon:") else {
             continue;
         };
 
@@ -77,7 +77,7 @@ fn pressure_at(percent: usize, before: MemoryPressure) -> MemoryPressure {
 
 /// Refuses new watch and xDS streams under memory pressure. An open stream may add services: to
 /// refuse one would end the stream, and with it the old subscriptions.
-pub(super) fn refuse_new_callers(
+pub(super) fn shed_new_callers(
     connection: &Connection,
     method: &Method,
     _: &http::Extensions,
@@ -94,16 +94,16 @@ pub(super) fn refuse_new_callers(
     // An xDS client would keep the connection, and try only this replica again. So it is made to
     // leave, unless the connection has had a subscription before.
     if matches!(protocol, Protocol::Xds) && connection.subscribed.get().is_none() {
-        connection.client.leaving.cancel();
+        connection.client.shutdown.cancel();
     }
-    Err(Refusal::Overload.into())
+    Err(AdmissionError::Overload.into())
 }
 
 /// The memory of the machine in bytes, or the lowest limit of the cgroups of this process.
 ///
 /// The crate `sysinfo` reads these files only from Rust 1.95.
 pub(crate) fn system_limit(root: &Path) -> Option<usize> {
-    let mut lowest = size_in(&root.join("proc/meminfo"), "MemTotal:")?;
+    let mut lowest = read_size(&root.join("proc/meminfo"), "MemTotal:")?;
 
     let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for line in cgroups.lines() {
@@ -125,7 +125,7 @@ pub(crate) fn system_limit(root: &Path) -> Option<usize> {
 }
 
 /// The bytes of a line such as `MemTotal: 2048 kB`.
-pub(crate) fn size_in(file: &Path, key: &str) -> Option<usize> {
+pub(crate) fn read_size(file: &Path, key: &str) -> Option<usize> {
     let text = read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;
     let kib: usize = value.split_whitespace().next()?.parse().ok()?;
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(with("proc/meminfo", "MemTotal:   4 kB\n"), Some(4_096));
         assert_eq!(with("sys/fs/cgroup/a/b/memory.max", "max\n"), Some(4_096));
         assert_eq!(with("sys/fs/cgroup/a/memory.max", "3000\n"), Some(3_000));
-        let of_container = "sys/fs/cgroup/memory/memory.limit_in_bytes";
-        assert_eq!(with(of_container, "2000\n"), Some(2_000));
+        let container_limit = "sys/fs/cgroup/memory/memory.limit_in_bytes";
+        assert_eq!(with(container_limit, "2000\n"), Some(2_000));
     }
 }

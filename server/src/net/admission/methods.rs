@@ -5,7 +5,7 @@ use self::Api::{Get, Grpc, Post};
 use self::Kind::Keepalive;
 use crate::auth::access::Access::{self, Backup, Deploy, Operate, Probe, Replicate};
 use crate::callers::connected::Protocol;
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 
 /// A gRPC method or an HTTP route.
 #[derive(Debug)]
@@ -71,19 +71,19 @@ impl Api {
 }
 
 impl Methods {
-    pub(super) fn find_grpc(&self, path: &str) -> Result<&'static Method, Refusal> {
+    pub(super) fn find_grpc(&self, path: &str) -> Result<&'static Method, AdmissionError> {
         self.grpc
             .iter()
             .copied()
             .find(|method| method.path == path)
-            .ok_or(Refusal::UnknownMethod)
+            .ok_or(AdmissionError::UnknownMethod)
     }
 
     pub(super) fn find_http(
         &self,
         verb: &http::Method,
         path: &str,
-    ) -> Result<&'static Method, Refusal> {
+    ) -> Result<&'static Method, AdmissionError> {
         let api = Api::from_verb(verb);
         let routes = || {
             self.http
@@ -97,10 +97,10 @@ impl Methods {
 
         let has = |api| routes().any(|method| method.api == api);
         Err(match (has(Get), has(Post)) {
-            (true, true) => Refusal::WrongHttpMethod("GET, HEAD, POST"),
-            (true, false) => Refusal::WrongHttpMethod("GET, HEAD"),
-            (false, true) => Refusal::WrongHttpMethod("POST"),
-            (false, false) => Refusal::UnknownMethod,
+            (true, true) => AdmissionError::WrongHttpMethod("GET, HEAD, POST"),
+            (true, false) => AdmissionError::WrongHttpMethod("GET, HEAD"),
+            (false, true) => AdmissionError::WrongHttpMethod("POST"),
+            (false, false) => AdmissionError::UnknownMethod,
         })
     }
 
@@ -108,7 +108,7 @@ impl Methods {
         &self,
         verb: &http::Method,
         path: &str,
-    ) -> Result<&'static Method, Refusal> {
+    ) -> Result<&'static Method, AdmissionError> {
         let path = path
             .trim_end_matches('/')
             .replacen("/eureka/uncached/", "/eureka/", 1);
@@ -117,7 +117,7 @@ impl Methods {
             .iter()
             .copied()
             .find(|method| Some(method.api) == api && matches(method.path, &path))
-            .ok_or(Refusal::UnknownMethod)
+            .ok_or(AdmissionError::UnknownMethod)
     }
 }
 

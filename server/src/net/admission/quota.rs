@@ -18,7 +18,7 @@ use crate::auth::client_connection::ClientConnection;
 use crate::net::admission::limits::{
     ACK_COLLECTIONS_MAX, LEASES_MAX, REQUESTS_MAX, RUNNABLE_TASKS_MAX, RUNNING_MAX,
 };
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 
 /// The quota of one tenant. A request that would exceed the maximum of a [`Resource`] is refused. A
 /// request that finds one of the semaphores empty waits.
@@ -93,20 +93,20 @@ impl Quota {
         .await
     }
 
-    fn take(&self, resource: Resource, amount: usize) -> Result<(), Refusal> {
-        let (max, refusal) = match resource {
-            Resource::Requests => (REQUESTS_MAX, Refusal::RequestQuota),
+    fn take(&self, resource: Resource, amount: usize) -> Result<(), AdmissionError> {
+        let (max, rejection) = match resource {
+            Resource::Requests => (REQUESTS_MAX, AdmissionError::RequestQuota),
             Resource::Subscriptions => {
                 let max = self.subscriptions_max;
-                (max, Refusal::SubscriptionQuota(max))
+                (max, AdmissionError::SubscriptionQuota(max))
             }
-            Resource::Leases => (LEASES_MAX, Refusal::LeaseQuota(LEASES_MAX)),
+            Resource::Leases => (LEASES_MAX, AdmissionError::LeaseQuota(LEASES_MAX)),
         };
 
         let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= max);
         let used = &self.used[resource as usize];
         let taken = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        taken.map(drop).map_err(|_| refusal)
+        taken.map(drop).map_err(|_| rejection)
     }
 
     fn release(&self, resource: Resource, amount: usize) {
@@ -128,7 +128,7 @@ impl Permit {
         quota: &Arc<Quota>,
         resource: Resource,
         amount: usize,
-    ) -> Result<Permit, Refusal> {
+    ) -> Result<Permit, AdmissionError> {
         quota.take(resource, amount)?;
         Ok(Permit {
             quota: Some(Arc::clone(quota)),
@@ -138,7 +138,7 @@ impl Permit {
     }
 
     /// Changes the amount. A smaller amount is never refused.
-    pub(crate) fn resize(&mut self, amount: usize) -> Result<(), Refusal> {
+    pub(crate) fn resize(&mut self, amount: usize) -> Result<(), AdmissionError> {
         match &self.quota {
             Some(quota) if amount > self.amount => {
                 quota.take(self.resource, amount - self.amount)?
@@ -234,7 +234,7 @@ mod tests {
         };
         let mut first = subscribe("cart", 9).expect("free");
         let mut second = subscribe("cart", 1).expect("free");
-        assert_eq!(second.resize(2), Err(Refusal::SubscriptionQuota(10)));
+        assert_eq!(second.resize(2), Err(AdmissionError::SubscriptionQuota(10)));
         subscribe("web", 10).expect("another quota");
         first.resize(8).expect("fewer");
         second.resize(2).expect("free again");

@@ -16,14 +16,14 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{BoxError, Service};
 
-use crate::convert::FRAME_HEAD_BYTES;
-use crate::net::admission::connection::Call;
+use crate::convert::FRAME_HEADER_BYTES;
+use crate::net::admission::connection::ClassifiedRequest;
 use crate::net::admission::decoded_size::{self, Shape};
 use crate::net::admission::limits::{
     JSON_REQUEST_BYTES_MAX, READ_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT,
 };
 use crate::net::admission::methods::{Api, Kind, Method};
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 use crate::net::admission::unknown_fields;
 
 /// The shape of any unary request. It allows 8,192 fields, and the largest valid request has 1,000.
@@ -35,9 +35,9 @@ static REQUEST: Shape = Shape {
 #[derive(Clone)]
 pub(super) struct LimitBody<S>(pub(super) S);
 
-impl<S, B> Service<Call<B>> for LimitBody<S>
+impl<S, B> Service<ClassifiedRequest<B>> for LimitBody<S>
 where
-    S: Service<Call<Body>, Error = Status, Future: Send> + Clone + Send + 'static,
+    S: Service<ClassifiedRequest<Body>, Error = Status, Future: Send> + Clone + Send + 'static,
     B: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 'static,
 {
     type Response = S::Response;
@@ -48,12 +48,12 @@ where
         self.0.poll_ready(context)
     }
 
-    fn call(&mut self, call: Call<B>) -> Self::Future {
+    fn call(&mut self, call: ClassifiedRequest<B>) -> Self::Future {
         // Only this instance of the service is known to be ready.
         let clone = self.0.clone();
         let mut inner = mem::replace(&mut self.0, clone);
 
-        let Call {
+        let ClassifiedRequest {
             connection,
             method,
             request,
@@ -61,7 +61,7 @@ where
         let (head, body) = request.into_parts();
         Box::pin(async move {
             let request = Request::from_parts(head, limit(body, method).await?);
-            let call = Call {
+            let call = ClassifiedRequest {
                 connection,
                 method,
                 request,
@@ -103,7 +103,7 @@ async fn read<B>(body: B, bytes_max: usize) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
-    let received = read_all(body, bytes_max, FRAME_HEAD_BYTES, check_one_message).await?;
+    let received = read_all(body, bytes_max, FRAME_HEADER_BYTES, check_one_message).await?;
     if let Some(message) = uncompressed_message(&received) {
         decoded_size::check(message, &REQUEST)?;
     }
@@ -113,17 +113,17 @@ where
 /// Returns the message in a gRPC frame, unless it's compressed. A compressed message needs no
 /// checks, because tonic rejects it without decoding.
 fn uncompressed_message(frame: &[u8]) -> Option<&[u8]> {
-    match frame.split_first_chunk::<FRAME_HEAD_BYTES>()? {
+    match frame.split_first_chunk::<FRAME_HEADER_BYTES>()? {
         ([0, ..], message) => Some(message),
         _ => None,
     }
 }
 
-/// Reads a body of at most `head_bytes + bytes_max`. `check` gets all bytes so far after each part.
+/// Reads a body of at most `header_bytes + bytes_max`. `check` gets all bytes so far after each part.
 async fn read_all<B>(
     mut body: B,
     bytes_max: usize,
-    head_bytes: usize,
+    header_bytes: usize,
     check: fn(&[u8]) -> Result<(), Status>,
 ) -> Result<Bytes, Status>
 where
@@ -134,21 +134,21 @@ where
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             received.extend_from_slice(&frame.into_data().unwrap_or_default());
-            if received.len() > head_bytes + bytes_max {
-                return Err(Status::from(Refusal::TooLarge(bytes_max)));
+            if received.len() > header_bytes + bytes_max {
+                return Err(Status::from(AdmissionError::TooLarge(bytes_max)));
             }
             check(&received)?;
         }
         Ok(())
     };
 
-    let in_time = timeout(REQUEST_TIMEOUT, reading).await;
-    in_time.map_err(|_| Refusal::Incomplete)??;
+    let result = timeout(REQUEST_TIMEOUT, reading).await;
+    result.map_err(|_| AdmissionError::Incomplete)??;
     Ok(received.into())
 }
 
 fn check_one_message(received: &[u8]) -> Result<(), Status> {
-    match received.split_first_chunk::<FRAME_HEAD_BYTES>() {
+    match received.split_first_chunk::<FRAME_HEADER_BYTES>() {
         Some(([_, length @ ..], rest)) if rest.len() > u32::from_be_bytes(*length) as usize => Err(
             Status::invalid_argument("the request has more than one message"),
         ),
@@ -171,9 +171,9 @@ mod tests {
         [&[0][..], &length, &b"\x0a\x00".repeat(fields)].concat()
     }
 
-    async fn code(sent: Vec<u8>, ends: bool, bytes_max: usize) -> Code {
+    async fn code(sent: Vec<u8>, is_complete: bool, bytes_max: usize) -> Code {
         let frames = stream::iter([Ok::<_, Status>(Frame::data(Bytes::from(sent)))]);
-        let frames = frames.chain(stream::pending().take(usize::from(!ends)));
+        let frames = frames.chain(stream::pending().take(usize::from(!is_complete)));
         let read = read(StreamBody::new(frames), bytes_max).await;
         read.map_or_else(|status| status.code(), |_| Code::Ok)
     }
@@ -190,7 +190,7 @@ mod tests {
     #[tokio::test]
     async fn request_with_too_many_fields_is_refused_before_it_is_decoded() {
         assert_eq!(code(frame(1_000), true, 1 << 20).await, Code::Ok);
-        let refused = code(frame(10_000), true, 1 << 20).await;
-        assert_eq!(refused, Code::ResourceExhausted);
+        let rejected = code(frame(10_000), true, 1 << 20).await;
+        assert_eq!(rejected, Code::ResourceExhausted);
     }
 }

@@ -15,17 +15,17 @@ use crate::net::admission::methods::{Api, Method};
 
 #[derive(Debug)]
 pub(crate) struct RequestMetrics {
-    counts: Family<Outcome, Counter>,
-    durations: Family<Name, Histogram>,
+    counts: Family<CountLabels, Counter>,
+    durations: Family<DurationLabels, Histogram>,
 }
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
-struct Name {
+struct DurationLabels {
     method: MethodLabel,
 }
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
-struct Outcome {
+struct CountLabels {
     method: MethodLabel,
     code: CodeLabel,
 }
@@ -58,8 +58,10 @@ impl RequestMetrics {
         let method = MethodLabel(verb, method.path);
         let code = CodeLabel(code);
 
-        self.counts.get_or_create(&Outcome { method, code }).inc();
-        let durations = self.durations.get_or_create(&Name { method });
+        self.counts
+            .get_or_create(&CountLabels { method, code })
+            .inc();
+        let durations = self.durations.get_or_create(&DurationLabels { method });
         durations.observe(duration.as_secs_f64());
     }
 

@@ -17,11 +17,11 @@ use tower::Service;
 use tracing::instrument::Instrumented;
 use tracing::{Instrument as _, debug, debug_span};
 
-use crate::net::admission::connection::{Call, Connection};
+use crate::net::admission::connection::{ClassifiedRequest, Connection};
 use crate::net::admission::http_error::HttpError;
 use crate::net::admission::limits::HEADERS_MAX;
 use crate::net::admission::methods::{Method, Methods};
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 use crate::net::admission::response_body::ResponseBody;
 
 /// The requests that a port serves.
@@ -61,7 +61,7 @@ impl<S> Respond<S> {
 
 impl<S, B> Service<Request<B>> for Respond<S>
 where
-    S: Service<Call<B>, Response = Response<Body>, Error = Status, Future: Unpin>,
+    S: Service<ClassifiedRequest<B>, Response = Response<Body>, Error = Status, Future: Unpin>,
 {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
@@ -110,12 +110,12 @@ where
             .insert(user.map_or_else(|| Arc::clone(client), Arc::new));
 
         let result = span.in_scope(|| match method {
-            Ok(method) => Either::Left(self.inner.call(Call {
+            Ok(method) => Either::Left(self.inner.call(ClassifiedRequest {
                 connection: Arc::clone(&self.connection),
                 method,
                 request,
             })),
-            Err(refusal) => Either::Right(ready(Err(refusal.into()))),
+            Err(rejection) => Either::Right(ready(Err(rejection.into()))),
         });
         let response = ResponseFuture {
             result,
@@ -146,7 +146,7 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
         } = &*self.connection;
         if let Some(error) = error {
             let metadata = error.metadata().as_ref();
-            admission.refusals.count_status(error.code(), metadata);
+            admission.rejections.count_status(error.code(), metadata);
         }
         if let Some(method) = self.method {
             let code = error.map_or(Code::Ok, Status::code);
@@ -168,9 +168,9 @@ fn classify<B>(
     request: &Request<B>,
     is_grpc: bool,
     protocols: Protocols,
-) -> Result<&'static Method, Refusal> {
+) -> Result<&'static Method, AdmissionError> {
     if request.headers().len() > HEADERS_MAX {
-        Err(Refusal::TooManyHeaders)
+        Err(AdmissionError::TooManyHeaders)
     } else if is_grpc {
         methods.find_grpc(request.uri().path())
     } else if matches!(protocols, Protocols::Eureka) {
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn request_with_many_headers_or_an_unknown_path_is_refused() {
-        let refusal = |path: &str, headers: usize| {
+        let rejection = |path: &str, headers: usize| {
             let request = (0..headers).fold(Request::get(path), |request, number| {
                 request.header(format!("x-{number}"), "1")
             });
@@ -211,9 +211,9 @@ mod tests {
             )
             .err()
         };
-        assert_eq!(refusal("/metrics", HEADERS_MAX), None);
-        let too_many = refusal("/metrics", HEADERS_MAX + 1);
-        assert_eq!(too_many, Some(Refusal::TooManyHeaders));
-        assert_eq!(refusal("/other", 0), Some(Refusal::UnknownMethod));
+        assert_eq!(rejection("/metrics", HEADERS_MAX), None);
+        let too_many = rejection("/metrics", HEADERS_MAX + 1);
+        assert_eq!(too_many, Some(AdmissionError::TooManyHeaders));
+        assert_eq!(rejection("/other", 0), Some(AdmissionError::UnknownMethod));
     }
 }

@@ -32,7 +32,7 @@ impl ResponseBody {
         }
     }
 
-    fn must_pause(&self) -> bool {
+    fn should_pause(&self) -> bool {
         !self.is_essential
             && self.connection.unsent.is_excessive()
             && self.connection.admission.is_under_pressure()
@@ -40,7 +40,7 @@ impl ResponseBody {
 
     fn count(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
         if let Some(trailers) = frame.trailers_ref() {
-            self.connection.admission.refusals.count_grpc(trailers);
+            self.connection.admission.rejections.count_grpc(trailers);
         }
         if self.is_essential {
             return frame;
@@ -57,7 +57,7 @@ impl HttpBody for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        while self.must_pause() {
+        while self.should_pause() {
             let new_pause = || Box::pin(sleep(MEMORY_CHECK_INTERVAL));
             let pause = self.pause.get_or_insert_with(new_pause);
             ready!(pause.as_mut().poll(context));

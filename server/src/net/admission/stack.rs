@@ -12,7 +12,7 @@ use tower::{Service, ServiceBuilder};
 use crate::auth::client_connection::ClientConnection;
 use crate::net::admission::connection::Connection;
 use crate::net::admission::filter::Filter;
-use crate::net::admission::memory_overload::refuse_new_callers;
+use crate::net::admission::memory_overload::shed_new_callers;
 use crate::net::admission::methods::Method;
 use crate::net::admission::request_body::LimitBody;
 use crate::net::admission::respond::{Protocols, Respond};
@@ -38,7 +38,7 @@ pub(crate) fn stack(
         .layer_fn(|inner| Respond::new(inner, Arc::clone(&connection), protocols))
         // Nothing is read for a client that may not send the request.
         .layer_fn(|inner| Filter::new(inner, authorize))
-        .layer_fn(|inner| Filter::new(inner, refuse_new_callers))
+        .layer_fn(|inner| Filter::new(inner, shed_new_callers))
         // The body is read before the quota is charged, because the weight of a request depends on
         // its size.
         .layer_fn(LimitBody)

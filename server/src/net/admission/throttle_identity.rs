@@ -15,7 +15,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use crate::auth::access::Access;
-use crate::net::admission::connection::Call;
+use crate::net::admission::connection::ClassifiedRequest;
 use crate::net::admission::limits::{
     ACKS_SUBSCRIPTIONS, BYTES_PER_WEIGHT, LONG_READ_WEIGHT, STREAM_SUBSCRIPTIONS, WEIGHT_MAX,
 };
@@ -25,7 +25,7 @@ use crate::net::admission::quota::{Permit, Quota, Resource};
 #[derive(Clone)]
 pub(super) struct ThrottleIdentity<S>(pub(super) S);
 
-impl<S> Service<Call<Body>> for ThrottleIdentity<S>
+impl<S> Service<ClassifiedRequest<Body>> for ThrottleIdentity<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>,
     S: Clone + Send + 'static,
@@ -41,7 +41,7 @@ where
         self.0.poll_ready(context).map_err(never)
     }
 
-    fn call(&mut self, call: Call<Body>) -> Self::Future {
+    fn call(&mut self, call: ClassifiedRequest<Body>) -> Self::Future {
         // A probe is not charged. It has no certificate, so it shares a quota with other clients on
         // its host, and these must not make it fail.
         let quota = if call.method.access == Access::Probe {
@@ -95,7 +95,7 @@ where
     let Ok(response) = inner.call(request).await;
     Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            let _until_the_stream_ends = &permit;
+            let _permit = &permit;
             frame
         }))
     }))

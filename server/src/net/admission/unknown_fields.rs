@@ -13,7 +13,7 @@ use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use tonic::Status;
 use trimtab_proto::v1::FILE_DESCRIPTOR_SET;
 
-use crate::net::admission::refusal::Refusal;
+use crate::net::admission::rejection::AdmissionError;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::load);
 
@@ -45,7 +45,7 @@ pub(super) fn check(path: &str, request: &[u8]) -> Result<(), Status> {
                 .find(|field| u32::try_from(field.number()) == Ok(number));
             let Some(field) = known else {
                 let message = type_name.trim_start_matches('.');
-                return Err(Refusal::UnknownField { message, number }.into());
+                return Err(AdmissionError::UnknownField { message, number }.into());
             };
 
             if field.r#type() == Type::Message && !payload.is_empty() {

@@ -13,14 +13,14 @@ const COUNTED_BYTES_MIN: usize = 1 << 10;
 /// The number of unsent bytes of one connection. A view that many connections share counts for each
 /// of them.
 #[derive(Debug, Default)]
-pub(crate) struct Unsent(Arc<AtomicUsize>);
+pub(crate) struct UnsentBytes(Arc<AtomicUsize>);
 
-struct Counted {
+struct TrackedBytes {
     bytes: Bytes,
     unsent: Arc<AtomicUsize>,
 }
 
-impl Unsent {
+impl UnsentBytes {
     pub(crate) fn is_excessive(&self) -> bool {
         self.0.load(Ordering::Relaxed) > UNSENT_BYTES_MAX
     }
@@ -32,17 +32,17 @@ impl Unsent {
         }
         self.0.fetch_add(bytes.len(), Ordering::Relaxed);
         let unsent = Arc::clone(&self.0);
-        Bytes::from_owner(Counted { bytes, unsent })
+        Bytes::from_owner(TrackedBytes { bytes, unsent })
     }
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for TrackedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Counted {
+impl Drop for TrackedBytes {
     fn drop(&mut self) {
         self.unsent.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }

@@ -9,7 +9,7 @@
 use tokio::io::ReadBuf;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 
 /// The type of an HTTP/2 frame that begins a request.
 const HEADERS: u8 = 1;
@@ -63,7 +63,7 @@ impl Opening {
         self.bytes.extend_from_slice(received);
 
         if self.progress == Progress::Connected {
-            self.progress = self.read_greeting(searched);
+            self.progress = self.read_preface(searched);
         }
         if let Progress::Http2(next) = self.progress {
             self.progress = self.read_frames(next);
@@ -82,7 +82,7 @@ impl Opening {
 
     /// Looks for the HTTP/2 preface, or for the end of the head of an HTTP/1.1 request. The first
     /// `searched` bytes are known not to begin that end.
-    fn read_greeting(&self, searched: usize) -> Progress {
+    fn read_preface(&self, searched: usize) -> Progress {
         if self.bytes.starts_with(PREFACE) {
             return Progress::Http2(PREFACE.len());
         }
@@ -113,9 +113,9 @@ impl Opening {
 
     /// Skips complete frames up to the first header block.
     fn read_frames(&mut self, mut next: usize) -> Progress {
-        while let Some(head) = self.bytes.get(next..next + FRAME_HEAD_BYTES) {
+        while let Some(head) = self.bytes.get(next..next + FRAME_HEADER_BYTES) {
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-            let end = next + FRAME_HEAD_BYTES + length;
+            let end = next + FRAME_HEADER_BYTES + length;
             if length > FRAME_BYTES_MAX {
                 return Progress::Request;
             }
@@ -214,10 +214,10 @@ mod tests {
 
     /// The bytes that are passed on if `sent` arrives in pieces of this length, and the state after
     /// them.
-    fn read(sent: &[u8], piece: usize) -> (Vec<u8>, Opening) {
+    fn read(sent: &[u8], chunk_size: usize) -> (Vec<u8>, Opening) {
         let mut opening = Opening::default();
         let mut all = Vec::new();
-        for bytes in sent.chunks(piece) {
+        for bytes in sent.chunks(chunk_size) {
             opening.receive(bytes);
             let mut into = vec![0; 1 << 16];
             let mut into = ReadBuf::new(&mut into);
@@ -237,36 +237,36 @@ mod tests {
             ("trimtab:7080", "trimtab:7080"),
             (&many, &one),
         ] {
-            for piece in [1, 7, 1_000] {
-                let (read, _) = read(&connection(sent), piece);
-                assert_eq!(read, connection(expected), "{piece}");
+            for chunk_size in [1, 7, 1_000] {
+                let (read, _) = read(&connection(sent), chunk_size);
+                assert_eq!(read, connection(expected), "{chunk_size}");
             }
         }
     }
 
     #[test]
     fn first_request_is_detected_in_any_split_of_its_bytes() {
-        let after = |sent: &[&[u8]], piece| read(&sent.concat(), piece).1.progress();
+        let after = |sent: &[&[u8]], chunk_size| read(&sent.concat(), chunk_size).1.progress();
         let get = b"GET /metrics HTTP/1.1\r\nhost: a\r\n";
-        for piece in [1, 5, 1_000] {
+        for chunk_size in [1, 5, 1_000] {
             let frames = [PREFACE, SETTINGS, PING];
-            assert!(matches!(after(&frames, piece), Progress::Http2(_)));
+            assert!(matches!(after(&frames, chunk_size), Progress::Http2(_)));
             let request = [&frames[..], &[b"\0\0\0\x01\0\0\0\0\x01"]].concat();
-            assert_eq!(after(&request, piece), Progress::Request);
-            assert_eq!(after(&[&PREFACE[..20]], piece), Progress::Connected);
-            assert_eq!(after(&[get], piece), Progress::Connected);
-            assert_eq!(after(&[get, b"\r\n"], piece), Progress::Request);
+            assert_eq!(after(&request, chunk_size), Progress::Request);
+            assert_eq!(after(&[&PREFACE[..20]], chunk_size), Progress::Connected);
+            assert_eq!(after(&[get], chunk_size), Progress::Connected);
+            assert_eq!(after(&[get, b"\r\n"], chunk_size), Progress::Request);
             let empty_lines = [b"\r\n\r\n", &get[..]];
-            assert_eq!(after(&empty_lines, piece), Progress::Connected);
+            assert_eq!(after(&empty_lines, chunk_size), Progress::Connected);
         }
     }
 
     proptest! {
         #[test]
-        fn other_bytes_pass_unchanged(bytes: Vec<u8>, has_preface: bool, piece in 1..50_usize) {
+        fn other_bytes_pass_unchanged(bytes: Vec<u8>, has_preface: bool, chunk_size in 1..50_usize) {
             let preface = if has_preface { PREFACE } else { &[] };
             let sent = [preface, &bytes].concat();
-            let (read, _) = read(&sent, piece);
+            let (read, _) = read(&sent, chunk_size);
             prop_assert!(sent.starts_with(&read));
         }
     }

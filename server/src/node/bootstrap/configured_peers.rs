@@ -17,7 +17,7 @@ use crate::raft::other_clusters::OtherPeer;
 use crate::raft::transport::identify_at;
 
 /// Time between two rounds of requests.
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Asks the configured `addresses` for their cluster, again and again. Members are left out: a
 /// member of another cluster is detected by its Raft messages.
@@ -34,9 +34,9 @@ pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
 
         let others = addresses.iter().filter(|address| !known.contains(address));
         let requests = others.map(|address| async move {
-            let answer =
+            let response =
                 identify_at(&local.dialer, address, 0, local.id, local.contact.disk_id).await;
-            let cluster_id = answer.ok()?.cluster_id;
+            let cluster_id = response.ok()?.cluster_id;
             let is_other_cluster = cluster_id != 0 && cluster_id != local.cluster_id;
             is_other_cluster.then(|| OtherPeer {
                 address: address.clone(),
@@ -55,6 +55,6 @@ pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
             );
         }
 
-        sleep(ASK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -44,7 +44,7 @@ impl MarkerFiles {
         names.push(CALLERS_FILE.to_owned());
         for name in names {
             let moved = fs::rename(self.directory.join(&name), archive.join(&name));
-            unless_missing(moved)?;
+            ignore_not_found(moved)?;
         }
         sync_directory(&archive)?;
 
@@ -110,14 +110,14 @@ impl MarkerFiles {
     fn remove(&self, name: &str) -> io::Result<()> {
         match fs::remove_file(self.directory.join(name)) {
             Ok(()) => sync_directory(&self.directory),
-            failed => unless_missing(failed),
+            failed => ignore_not_found(failed),
         }
     }
 }
 
-fn unless_missing(done: io::Result<()>) -> io::Result<()> {
-    match done {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }

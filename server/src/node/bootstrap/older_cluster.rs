@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::decide::members_of;
+use super::decide::member_addresses;
 use crate::cluster::Cluster;
 use crate::monitor::alarms;
 use crate::node::bootstrap::marker_files::MarkerFiles;
@@ -23,7 +23,7 @@ use crate::raft::transport::{LocalReplica, identify_at};
 
 /// How long after its start a new registry may be given up. Later, a wrong address in another
 /// cluster must not end a registry that is in use.
-const GIVE_UP_WITHIN: Duration = Duration::from_secs(600);
+const REJOIN_WINDOW: Duration = Duration::from_secs(600);
 
 type Contacts = watch::Receiver<Option<(OtherMember, Instant)>>;
 
@@ -38,11 +38,11 @@ pub(crate) async fn watch_for_members(
     let mut contacts = cluster.other_clusters.members();
 
     if markers.is_new(local.cluster_id) {
-        let former_cluster = until_known(&cluster.raft, local, &mut contacts);
-        let marker_update = match timeout(GIVE_UP_WITHIN, former_cluster).await {
+        let former_cluster = wait_for_former_cluster(&cluster.raft, local, &mut contacts);
+        let marker_update = match timeout(REJOIN_WINDOW, former_cluster).await {
             Ok(Some((member, members))) => match markers.write_rejoin(&members) {
                 Ok(()) => {
-                    log_return(&member, local, &markers);
+                    log_rejoin(&member, local, &markers);
                     must_rejoin.cancel();
                     return;
                 }
@@ -56,21 +56,21 @@ pub(crate) async fn watch_for_members(
         }
     }
 
-    let mut warned_of = None;
+    let mut warned_cluster = None;
     while let Some(member) = next_contact(&mut contacts).await {
-        if warned_of != Some(member.cluster_id) {
+        if warned_cluster != Some(member.cluster_id) {
             warn!(
                 "{}",
                 alarms::other_clusters::member_alarm(local.id, &member)
             );
-            warned_of = Some(member.cluster_id);
+            warned_cluster = Some(member.cluster_id);
         }
     }
 }
 
 /// Returns a member that knows this replica, with the addresses of its cluster. `None` when the
 /// registry here is in use.
-async fn until_known(
+async fn wait_for_former_cluster(
     handle: &Handle,
     local: &LocalReplica,
     contacts: &mut Contacts,
@@ -116,13 +116,13 @@ async fn members_if_known(member: &OtherMember, local: &LocalReplica) -> Option<
         member.receiver,
         disk_id,
     );
-    let answer = request.await.ok()?;
+    let response = request.await.ok()?;
 
-    let is_known = answer.cluster_id == member.cluster_id && answer.known_disk != 0;
-    is_known.then(|| members_of(member, answer.voters))
+    let is_known = response.cluster_id == member.cluster_id && response.known_disk != 0;
+    is_known.then(|| member_addresses(member, response.voters))
 }
 
-fn log_return(member: &OtherMember, local: &LocalReplica, markers: &MarkerFiles) {
+fn log_rejoin(member: &OtherMember, local: &LocalReplica, markers: &MarkerFiles) {
     let OtherMember {
         id,
         cluster_id,

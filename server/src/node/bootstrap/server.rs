@@ -30,31 +30,31 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct BootstrapServer {
     server: JoinHandle<()>,
     closing: CancellationToken,
-    answer: watch::Sender<IdentifyResponse>,
+    response: watch::Sender<IdentifyResponse>,
     waiting_for: watch::Sender<String>,
     contact: watch::Receiver<Option<OtherMember>>,
 }
 
 impl BootstrapServer {
-    /// Starts a server that answers health checks, `Identify` with `answer`, and everything else
+    /// Starts a server that answers health checks, `Identify` with `response`, and everything else
     /// with UNAVAILABLE.
     pub(super) fn open(
         listener: TcpListener,
         acceptor: &Acceptor,
-        answer: IdentifyResponse,
+        response: IdentifyResponse,
     ) -> Self {
         let closing = CancellationToken::new();
         let (waiting_for, status_text) = watch::channel(String::new());
         let (contacts, contact) = watch::channel(None);
-        let answer = watch::Sender::new(answer);
+        let response = watch::Sender::new(response);
 
         let peer = BootstrapPeer {
-            answer: answer.subscribe(),
+            response: response.subscribe(),
             waiting_for: status_text.clone(),
             contacts,
         };
         let unavailable = move || {
-            let status = not_yet(&status_text);
+            let status = bootstrapping_status(&status_text);
             async move { status.into_http::<tonic::body::Body>() }
         };
         let routes = Routes::new(PeerServer::new(peer))
@@ -71,7 +71,7 @@ impl BootstrapServer {
         Self {
             server,
             closing,
-            answer,
+            response,
             waiting_for,
             contact,
         }
@@ -79,7 +79,7 @@ impl BootstrapServer {
 
     /// The first member of a cluster other than `own_cluster_id` that sends Raft messages here,
     /// before the call or within `wait`.
-    pub(super) async fn contacted(
+    pub(super) async fn wait_for_contact(
         &self,
         own_cluster_id: u64,
         wait: Duration,
@@ -99,8 +99,8 @@ impl BootstrapServer {
     }
 
     /// Replaces the answer to `Identify`.
-    pub(super) fn set_answer(&self, answer: IdentifyResponse) {
-        self.answer.send_replace(answer);
+    pub(super) fn set_response(&self, response: IdentifyResponse) {
+        self.response.send_replace(response);
     }
 
     /// Sets the status text returned to clients until the replica has a cluster. Returns whether it
@@ -129,12 +129,12 @@ impl Drop for BootstrapServer {
 }
 
 struct BootstrapPeer {
-    answer: watch::Receiver<IdentifyResponse>,
+    response: watch::Receiver<IdentifyResponse>,
     waiting_for: watch::Receiver<String>,
     contacts: watch::Sender<Option<OtherMember>>,
 }
 
-fn not_yet(waiting_for: &watch::Receiver<String>) -> Status {
+fn bootstrapping_status(waiting_for: &watch::Receiver<String>) -> Status {
     let waiting_for = waiting_for.borrow();
     Status::unavailable(format!(
         "this replica has no cluster yet; it waits for {}",
@@ -148,7 +148,7 @@ impl Peer for BootstrapPeer {
         &self,
         _request: Request<IdentifyRequest>,
     ) -> Result<Response<IdentifyResponse>, Status> {
-        Ok(Response::new(self.answer.borrow().clone()))
+        Ok(Response::new(self.response.borrow().clone()))
     }
 
     async fn raft(
@@ -160,31 +160,31 @@ impl Peer for BootstrapPeer {
         {
             self.contacts.send_replace(Some(member));
         }
-        Err(not_yet(&self.waiting_for))
+        Err(bootstrapping_status(&self.waiting_for))
     }
 
     async fn install_snapshot(
         &self,
         _: Request<Streaming<InstallSnapshotRequest>>,
     ) -> Result<Response<InstallSnapshotResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
+        Err(bootstrapping_status(&self.waiting_for))
     }
 
     async fn forward_keepalives(
         &self,
         _: Request<ForwardKeepalivesRequest>,
     ) -> Result<Response<ForwardKeepalivesResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
+        Err(bootstrapping_status(&self.waiting_for))
     }
 
     async fn heartbeat(
         &self,
         _: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
+        Err(bootstrapping_status(&self.waiting_for))
     }
 
     async fn query(&self, _: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
-        Err(not_yet(&self.waiting_for))
+        Err(bootstrapping_status(&self.waiting_for))
     }
 }

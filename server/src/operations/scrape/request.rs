@@ -69,11 +69,12 @@ impl<F: Future<Output: Send> + Send + 'static> Executor<F> for Tasks {
 impl Endpoint {
     pub(crate) fn from_instance(instance: &Instance) -> Result<Endpoint, ScrapeError> {
         let metadata = instance.metadata();
-        let named = metadata
+        let configured = metadata
             .get(metrics_endpoint::KEY)
             .ok_or(ScrapeError::NoEndpoint)?;
 
-        let (port, path) = metrics_endpoint::parse(named).ok_or(ScrapeError::InvalidEndpoint)?;
+        let (port, path) =
+            metrics_endpoint::parse(configured).ok_or(ScrapeError::InvalidEndpoint)?;
         let (host, registered_port) = instance
             .address()
             .as_str()
@@ -144,13 +145,13 @@ impl Connector {
                 .initial_stream_window_size(BUFFER_BYTES)
                 .handshake(stream)
                 .await
-                .map_err(failed)?;
+                .map_err(request_error)?;
             tasks.execute(connection);
 
             let request = request
                 .uri(endpoint.to_string())
                 .body(String::new())
-                .map_err(failed)?;
+                .map_err(request_error)?;
             sender.send_request(request).await
         } else {
             let mut builder = http1::Builder::new();
@@ -158,7 +159,7 @@ impl Connector {
                 .max_buf_size(BUFFER_BYTES as usize)
                 .handshake(stream)
                 .await
-                .map_err(failed)?;
+                .map_err(request_error)?;
             tasks.execute(connection);
 
             let request = request
@@ -166,11 +167,11 @@ impl Connector {
                 .header(HOST, endpoint.authority())
                 .header(CONNECTION, "close");
             sender
-                .send_request(request.body(String::new()).map_err(failed)?)
+                .send_request(request.body(String::new()).map_err(request_error)?)
                 .await
         };
 
-        let response = response.map_err(failed)?;
+        let response = response.map_err(request_error)?;
         match response.status() {
             StatusCode::OK => Ok((response.into_body(), guard)),
             // The management port of Spring Boot answers a missing path with 406.
@@ -193,8 +194,10 @@ impl Connector {
             return Err(ScrapeError::LocalAddress(local.ip()));
         }
 
-        let stream = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
-        stream.set_nodelay(true).map_err(failed)?;
+        let stream = TcpStream::connect(&addresses[..])
+            .await
+            .map_err(request_error)?;
+        stream.set_nodelay(true).map_err(request_error)?;
         let Some((credentials, identity)) =
             self.credentials.as_ref().zip(endpoint.identity.clone())
         else {
@@ -204,11 +207,11 @@ impl Connector {
         let mut config = credentials
             .current()
             .client_config(Expected::Identity(identity))
-            .map_err(failed)?;
+            .map_err(request_error)?;
         config.alpn_protocols.push(b"http/1.1".to_vec());
         let stream = handshake(stream, &endpoint.host, config)
             .await
-            .map_err(failed)?;
+            .map_err(request_error)?;
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         Ok((Either::Left(stream), is_http2))
     }
@@ -220,15 +223,15 @@ impl Connector {
 
         let permit = Arc::clone(&self.lookups).acquire_owned().await;
         let lookup = spawn_blocking(move || {
-            let _until_it_ends = permit;
+            let _permit = permit;
             authority.to_socket_addrs().map(Vec::from_iter)
         });
-        lookup.await.map_err(failed)?.map_err(failed)
+        lookup.await.map_err(request_error)?.map_err(request_error)
     }
 }
 
 /// Leaves out the causes of the error, which can have bytes of the response.
-pub(super) fn failed(error: impl fmt::Display) -> ScrapeError {
+pub(super) fn request_error(error: impl fmt::Display) -> ScrapeError {
     ScrapeError::Request(error.to_string())
 }
 
@@ -275,10 +278,10 @@ mod tests {
             is_http2: false,
             probes: Vec::new(),
         };
-        let refused = Connector::new(None, false).get(&endpoint).await;
+        let rejected = Connector::new(None, false).get(&endpoint).await;
         assert!(
-            matches!(refused, Err(ScrapeError::LocalAddress(_))),
-            "{refused:?}"
+            matches!(rejected, Err(ScrapeError::LocalAddress(_))),
+            "{rejected:?}"
         );
     }
 }

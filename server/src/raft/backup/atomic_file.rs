@@ -23,12 +23,12 @@ pub struct AtomicFile {
 impl AtomicFile {
     /// Creates the temporary file for `path`. If that is a link, the link stays and its target is
     /// replaced.
-    pub fn begin(path: &Path, overwrite: bool) -> Result<Self, BackupError> {
+    pub fn create(path: &Path, overwrite: bool) -> Result<Self, BackupError> {
         if !overwrite && fs::symlink_metadata(path).is_ok() {
             return Err(exists(path));
         }
 
-        let path = &link_target(path).map_err(failed("follow the link", path))?;
+        let path = &link_target(path).map_err(io_error("follow the link", path))?;
         // The temporary file is in the same directory, because a rename cannot cross file systems.
         let file = tempfile::Builder::new()
             .prefix(".trimtab-")
@@ -36,7 +36,7 @@ impl AtomicFile {
             .tempfile_in(parent(path));
         Ok(Self {
             path: path.to_owned(),
-            file: file.map_err(failed("create", path))?,
+            file: file.map_err(io_error("create", path))?,
             overwrite,
         })
     }
@@ -45,7 +45,7 @@ impl AtomicFile {
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
         self.file
             .write_all(chunk)
-            .map_err(failed("write", &self.path))
+            .map_err(io_error("write", &self.path))
     }
 
     /// The temporary path, to read what was written so far.
@@ -59,7 +59,7 @@ impl AtomicFile {
         self.file
             .as_file()
             .sync_all()
-            .map_err(failed("write", &path))?;
+            .map_err(io_error("write", &path))?;
 
         let renamed = if self.overwrite {
             self.file.persist(&path)
@@ -68,12 +68,12 @@ impl AtomicFile {
         };
         renamed.map_err(|error| match error.error.kind() {
             io::ErrorKind::AlreadyExists => exists(&path),
-            _ => failed("write", &path)(error.error),
+            _ => io_error("write", &path)(error.error),
         })?;
 
         File::open(parent(&path))
             .and_then(|directory| directory.sync_all())
-            .map_err(failed("sync the directory of", &path))
+            .map_err(io_error("sync the directory of", &path))
     }
 }
 
@@ -107,7 +107,7 @@ fn exists(path: &Path) -> BackupError {
     BackupError::Exists { path }
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.to_owned();
     move |source| BackupError::File {
         action,
@@ -133,7 +133,7 @@ mod tests {
     }
 
     fn write(path: &Path, content: &'static str, overwrite: bool) -> Result<(), BackupError> {
-        let mut target = AtomicFile::begin(path, overwrite)?;
+        let mut target = AtomicFile::create(path, overwrite)?;
         target.write(&Bytes::from_static(content.as_bytes()))?;
         target.finish()
     }
@@ -142,7 +142,7 @@ mod tests {
     fn file_appears_only_when_complete() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("backup");
-        let mut target = AtomicFile::begin(&path, false).expect("begins");
+        let mut target = AtomicFile::create(&path, false).expect("begins");
         target.write(&Bytes::from_static(b"one ")).expect("written");
         assert!(!path.exists());
         assert_eq!(
@@ -159,7 +159,7 @@ mod tests {
     fn unfinished_file_is_deleted() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut target =
-            AtomicFile::begin(&directory.path().join("backup"), false).expect("begins");
+            AtomicFile::create(&directory.path().join("backup"), false).expect("begins");
         target.write(&Bytes::from_static(b"half")).expect("written");
         drop(target);
         assert_eq!(names(directory.path()), [""; 0]);
@@ -170,15 +170,15 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("backup");
         write(&path, "old", false).expect("written");
-        let refused = write(&path, "new", false).expect_err("exists");
-        assert!(matches!(refused, BackupError::Exists { .. }), "{refused}");
+        let error = write(&path, "new", false).expect_err("exists");
+        assert!(matches!(error, BackupError::Exists { .. }), "{error}");
         assert_eq!(fs::read(&path).expect("readable"), b"old");
         write(&path, "new", true).expect("overwritten");
         assert_eq!(fs::read(&path).expect("readable"), b"new");
 
         // A file that gets the name during the write is kept, too.
         let late = directory.path().join("late");
-        let target = AtomicFile::begin(&late, false).expect("begins");
+        let target = AtomicFile::create(&late, false).expect("begins");
         fs::write(&late, "other").expect("written");
         assert!(matches!(target.finish(), Err(BackupError::Exists { .. })));
         assert_eq!(fs::read(&late).expect("readable"), b"other");
@@ -189,8 +189,8 @@ mod tests {
     fn invalid_file_name_is_refused_with_the_reason() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let nowhere = directory.path().join("no such directory").join("backup");
-        let refused = write(&nowhere, "x", false).expect_err("nowhere");
-        assert!(refused.to_string().contains("cannot create"), "{refused}");
+        let error = write(&nowhere, "x", false).expect_err("nowhere");
+        assert!(error.to_string().contains("cannot create"), "{error}");
         assert!(write(Path::new("/"), "x", true).is_err());
     }
 }

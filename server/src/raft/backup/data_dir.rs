@@ -8,7 +8,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 
 use super::error::BackupError;
-use crate::raft::entry::{State, command_of, decode_state};
+use crate::raft::entry::{State, decode_state, entry_command};
 use crate::raft::message::check_entries;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::StorageError;
@@ -76,7 +76,7 @@ impl StoppedReplica {
             Err(error) => return Err(error.into()),
         };
 
-        let saved = saved.ok_or_else(|| BackupError::NothingFounded {
+        let saved = saved.ok_or_else(|| BackupError::NotBootstrapped {
             directory: directory.to_owned(),
         })?;
         check_entries(&saved).map_err(StartError::from)?;
@@ -141,7 +141,7 @@ fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), String>
         }
 
         // Changes of members are skipped, because a new cluster does not use the old members.
-        let command = command_of(&entry)
+        let command = entry_command(&entry)
             .map_err(|error| format!("log entry {} cannot be applied: {error}", at.index))?;
         let Some(command) = command else {
             registry.skip(at);

@@ -24,18 +24,14 @@ pub enum BackupError {
     Unusable { path: PathBuf, source: FormatError },
     #[error("{path} cannot be read: {source}; use the version of trimtab that wrote it, or a newer one", path = .path.display())]
     Version { path: PathBuf, source: FormatError },
-    #[error("{path} has {found} bytes, and a snapshot has at most {most}", path = .path.display())]
-    TooLarge {
-        path: PathBuf,
-        found: u64,
-        most: u64,
-    },
+    #[error("{path} has {found} bytes, and a snapshot has at most {max}", path = .path.display())]
+    TooLarge { path: PathBuf, found: u64, max: u64 },
     #[error("the state in {path} cannot be used: {reason}", path = .path.display())]
     State { path: PathBuf, reason: String },
     #[error("{path} is damaged ({reason}), and no state can be read without it. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save the data directory of another replica, or restore a backup: see docs/guides/disaster-recovery.md", path = .path.display())]
     NothingReadable { path: PathBuf, reason: String },
     #[error("{directory} has no state yet: its replica was never part of a cluster", directory = .directory.display())]
-    NothingFounded { directory: PathBuf },
+    NotBootstrapped { directory: PathBuf },
     #[error("{directory} is not empty: it has {found:?}; choose a new or empty directory", directory = .directory.display())]
     NotEmpty { directory: PathBuf, found: String },
     #[error(
@@ -43,9 +39,9 @@ pub enum BackupError {
     )]
     Revoked { id: u64 },
     #[error(
-        "the state of entry {index} cannot be increased by {jump}: choose a smaller --bump-revision"
+        "the state of entry {index} cannot be increased by {revision_bump}: choose a smaller --bump-revision"
     )]
-    TooFar { index: u64, jump: u64 },
+    BumpOutOfRange { index: u64, revision_bump: u64 },
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error(transparent)]

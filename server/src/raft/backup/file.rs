@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use trimtab_proto::internal::v1::SnapshotFileHeader;
-use trimtab_registry::printable::chosen_name;
+use trimtab_registry::printable::sanitize_client_name;
 
 use super::error::BackupError;
 use super::format::{FILE_BYTES_MAX, FormatError, decode};
@@ -22,8 +22,8 @@ pub struct SnapshotFile {
 impl SnapshotFile {
     /// Reads and checks a file.
     pub fn read(path: &Path) -> Result<Self, BackupError> {
-        let file = File::open(path).map_err(failed(path))?;
-        let length = file.metadata().map_err(failed(path))?.len();
+        let file = File::open(path).map_err(io_error(path))?;
+        let length = file.metadata().map_err(io_error(path))?.len();
         Self::read_from(file, length, path)
     }
 
@@ -46,7 +46,7 @@ impl SnapshotFile {
 
         // The version is printed, so it is made safe to print. The file may come from a stranger,
         // who can compute a valid checksum for any content.
-        header.version = chosen_name(&header.version);
+        header.version = sanitize_client_name(&header.version);
         Ok(Self {
             header,
             state,
@@ -55,7 +55,7 @@ impl SnapshotFile {
     }
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     move |source| BackupError::File {
         action: "read",
         path: path.to_owned(),
@@ -67,7 +67,7 @@ fn read_bounded(source: impl Read, length: u64, path: &Path) -> Result<Bytes, Ba
     let too_large = |found| BackupError::TooLarge {
         path: path.to_owned(),
         found,
-        most: FILE_BYTES_MAX,
+        max: FILE_BYTES_MAX,
     };
     if length > FILE_BYTES_MAX {
         return Err(too_large(length));
@@ -77,7 +77,7 @@ fn read_bounded(source: impl Read, length: u64, path: &Path) -> Result<Bytes, Ba
     // Pipes and devices report no length, so the read is limited too. One byte above the limit is
     // enough to show that the source is too large.
     let mut bounded = source.take(FILE_BYTES_MAX + 1);
-    bounded.read_to_end(&mut content).map_err(failed(path))?;
+    bounded.read_to_end(&mut content).map_err(io_error(path))?;
     if content.len() as u64 > FILE_BYTES_MAX {
         return Err(too_large(content.len() as u64));
     }

@@ -32,7 +32,7 @@ pub const FILE_BYTES_MAX: u64 = crate::raft::snapshot_receiver::SNAPSHOT_BYTES_M
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     #[error("it is not a snapshot file")]
-    Foreign,
+    BadMagic,
     #[error("it is damaged or incomplete: its checksum does not match")]
     Damaged,
     #[error("it has format version {found}, this version of trimtab reads {VERSION}")]
@@ -66,7 +66,7 @@ pub fn encode(header: &SnapshotFileHeader, mut state: Bytes) -> Vec<Bytes> {
 /// Decodes a file to header and state.
 pub fn decode(file: &Bytes) -> Result<(SnapshotFileHeader, Bytes), FormatError> {
     if !file.starts_with(MAGIC) {
-        return Err(FormatError::Foreign);
+        return Err(FormatError::BadMagic);
     }
 
     // Check the checksum first: nothing else in a damaged file can be trusted.

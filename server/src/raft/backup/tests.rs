@@ -15,7 +15,7 @@ use trimtab_registry::state::Registry;
 use super::error::BackupError;
 use super::file::SnapshotFile;
 use super::format;
-use super::restore::{REVISION_JUMP, RestoreOptions, restore};
+use super::restore::{REVISION_BUMP, RestoreOptions, restore};
 use crate::raft::backup::data_dir::StoppedReplica;
 use crate::raft::backup::summary::{Summary, summarize};
 use crate::raft::entry::{State, encode_command, encode_state};
@@ -67,11 +67,11 @@ fn snapshot() -> SnapshotFile {
     }
 }
 
-fn plan() -> RestoreOptions {
+fn options() -> RestoreOptions {
     RestoreOptions {
         replica_id: 4,
         advertise: "127.0.0.1:7074".to_owned(),
-        jump: REVISION_JUMP,
+        revision_bump: REVISION_BUMP,
         settle: Duration::from_secs(3),
     }
 }
@@ -79,7 +79,7 @@ fn plan() -> RestoreOptions {
 /// Appends entries to the log in a data directory. The last `unconfirmed` are not known to be
 /// committed.
 fn append(directory: &Path, entries: &[Entry], unconfirmed: u64) {
-    let identity = Identity::without_cluster(plan().replica_id, 1);
+    let identity = Identity::without_cluster(options().replica_id, 1);
     let mut storage = Storage::open(directory, identity).expect("opens");
     let last = entries.last().expect("some");
     let hard_state = HardState {
@@ -99,7 +99,7 @@ fn entry(after: u64, entry_type: i32, data: Bytes) -> Entry {
     Entry {
         entry_type,
         term: 5,
-        index: 7 + REVISION_JUMP + after,
+        index: 7 + REVISION_BUMP + after,
         data,
         ..Entry::default()
     }
@@ -113,34 +113,34 @@ fn saved_state_can_be_read_and_an_invalid_one_is_refused() {
     let read = write(&directory, state.clone()).expect("valid");
     assert_eq!(read.state.registry, registry);
 
-    let refused = |state: Bytes| {
-        let refused = write(&directory, state).expect_err("invalid");
-        assert!(matches!(refused, BackupError::State { .. }), "{refused}");
-        refused.to_string()
+    let rejected = |state: Bytes| {
+        let rejected = write(&directory, state).expect_err("invalid");
+        assert!(matches!(rejected, BackupError::State { .. }), "{rejected}");
+        rejected.to_string()
     };
     // If a field occurs twice, its last value counts.
     let mut newer = state.to_vec();
     newer.extend([2 << 3, SUPPORTED as u8 + 1]);
-    let told = refused(newer.into());
+    let message = rejected(newer.into());
     let found = format!("the cluster has version {}", SUPPORTED + 1);
-    assert!(told.contains(&found), "{told}");
-    let told = refused(state.slice(..state.len() - 1));
-    assert!(told.contains("cannot be read"), "{told}");
+    assert!(message.contains(&found), "{message}");
+    let message = rejected(state.slice(..state.len() - 1));
+    assert!(message.contains("cannot be read"), "{message}");
 }
 
 #[test]
 fn restored_directory_is_a_new_cluster_with_later_revisions() {
     let directory = TempDir::new().expect("a temporary directory");
     let (one, other) = (directory.path().join("one"), directory.path().join("other"));
-    let founded = restore(snapshot(), &one, &plan()).expect("restored");
-    assert_eq!(founded.identity.replica_id, 4);
-    assert_eq!(founded.revision.0, 7 + REVISION_JUMP);
-    let again = restore(snapshot(), &other, &plan()).expect("restored");
-    assert_ne!(founded.identity.cluster_id, again.identity.cluster_id);
+    let restored = restore(snapshot(), &one, &options()).expect("restored");
+    assert_eq!(restored.identity.replica_id, 4);
+    assert_eq!(restored.revision.0, 7 + REVISION_BUMP);
+    let again = restore(snapshot(), &other, &options()).expect("restored");
+    assert_ne!(restored.identity.cluster_id, again.identity.cluster_id);
 
     let read = StoppedReplica::read(&one).expect("readable");
-    assert_eq!(read.identity, founded.identity);
-    let (index, term) = (7 + REVISION_JUMP, 4);
+    assert_eq!(read.identity, restored.identity);
+    let (index, term) = (7 + REVISION_BUMP, 4);
     assert_eq!(read.last(), Position { index, term });
     assert_eq!(read.unconfirmed_entries(), 0);
     let counts = Summary {
@@ -155,7 +155,7 @@ fn restored_directory_is_a_new_cluster_with_later_revisions() {
 fn uncommitted_entries_are_read_too() {
     let directory = TempDir::new().expect("a temporary directory");
     let data = directory.path().join("data");
-    restore(snapshot(), &data, &plan()).expect("restored");
+    restore(snapshot(), &data, &options()).expect("restored");
     let command = encode_command(&register("catalog", "i2"));
     let entries = [
         entry(1, 0, Bytes::new()),
@@ -165,11 +165,11 @@ fn uncommitted_entries_are_read_too() {
     ];
     append(&data, &entries, 2);
     let read = StoppedReplica::read(&data).expect("readable");
-    assert_eq!(read.last().index, 7 + REVISION_JUMP + 3);
-    assert_eq!(read.snapshot.index, 7 + REVISION_JUMP);
+    assert_eq!(read.last().index, 7 + REVISION_BUMP + 3);
+    assert_eq!(read.snapshot.index, 7 + REVISION_BUMP);
     assert_eq!(
         (read.commit, read.unconfirmed_entries()),
-        (7 + REVISION_JUMP + 1, 2)
+        (7 + REVISION_BUMP + 1, 2)
     );
     assert_eq!(summarize(&read.state.registry).instances, 2);
     assert_eq!(read.header(0).source(), SnapshotFileSource::Directory);
@@ -179,54 +179,68 @@ fn uncommitted_entries_are_read_too() {
 fn unreadable_entry_is_an_error() {
     let directory = TempDir::new().expect("a temporary directory");
     let data = directory.path().join("data");
-    restore(snapshot(), &data, &plan()).expect("restored");
+    restore(snapshot(), &data, &options()).expect("restored");
     append(&data, &[entry(1, 0, Bytes::from_static(b"\xff?"))], 0);
-    let refused = StoppedReplica::read(&data)
+    let rejected = StoppedReplica::read(&data)
         .expect_err("unreadable")
         .to_string();
-    let named = format!("log entry {} cannot be applied", 7 + REVISION_JUMP + 1);
-    assert!(refused.contains(&named), "{refused}");
+    let expected = format!("log entry {} cannot be applied", 7 + REVISION_BUMP + 1);
+    assert!(rejected.contains(&expected), "{rejected}");
 }
 
 #[test]
 fn registry_counts_as_new_only_at_the_first_start_after_a_restore() {
     let directory = TempDir::new().expect("a temporary directory");
     let data = directory.path().join("data");
-    restore(snapshot(), &data, &plan()).expect("restored");
-    let settles_for = || {
-        let identity = Identity::without_cluster(plan().replica_id, 1);
+    restore(snapshot(), &data, &options()).expect("restored");
+    let settle_time = || {
+        let identity = Identity::without_cluster(options().replica_id, 1);
         let storage = Storage::open(&data, identity).expect("opens");
-        storage.settles_for()
+        storage.settle_time()
     };
-    assert_eq!(settles_for(), Some(Duration::from_secs(3)));
+    assert_eq!(settle_time(), Some(Duration::from_secs(3)));
     append(&data, &[entry(1, 0, Bytes::new())], 0);
-    assert_eq!(settles_for(), None);
+    assert_eq!(settle_time(), None);
 }
 
 #[test]
 fn failed_restore_leaves_no_data_directory() {
     let directory = TempDir::new().expect("a temporary directory");
     let data = directory.path().join("data");
-    for jump in [u64::MAX, 1 << 62] {
-        let refused = restore(snapshot(), &data, &RestoreOptions { jump, ..plan() });
-        assert!(matches!(refused, Err(BackupError::TooFar { .. })));
+    for revision_bump in [u64::MAX, 1 << 62] {
+        let rejected = restore(
+            snapshot(),
+            &data,
+            &RestoreOptions {
+                revision_bump,
+                ..options()
+            },
+        );
+        assert!(matches!(rejected, Err(BackupError::BumpOutOfRange { .. })));
     }
-    let refused = restore(snapshot(), &data, &RestoreOptions { jump: 0, ..plan() });
-    assert!(matches!(refused, Err(BackupError::TooFar { .. })));
+    let rejected = restore(
+        snapshot(),
+        &data,
+        &RestoreOptions {
+            revision_bump: 0,
+            ..options()
+        },
+    );
+    assert!(matches!(rejected, Err(BackupError::BumpOutOfRange { .. })));
     assert!(!data.exists());
 
     fs::write(&data, "a file").expect("written");
-    assert!(restore(snapshot(), &data, &plan()).is_err());
+    assert!(restore(snapshot(), &data, &options()).is_err());
     assert_eq!(fs::read(&data).expect("readable"), b"a file");
 
     let kept = directory.path().join("kept");
-    restore(snapshot(), &kept, &plan()).expect("restored");
-    let refused = restore(snapshot(), &kept, &plan());
-    assert!(matches!(refused, Err(BackupError::NotEmpty { .. })));
+    restore(snapshot(), &kept, &options()).expect("restored");
+    let rejected = restore(snapshot(), &kept, &options());
+    assert!(matches!(rejected, Err(BackupError::NotEmpty { .. })));
     assert!(StoppedReplica::read(&kept).is_ok());
-    let refused = StoppedReplica::read(&directory.path().join("nowhere"));
+    let rejected = StoppedReplica::read(&directory.path().join("nowhere"));
     let missing = matches!(
-        refused,
+        rejected,
         Err(BackupError::Storage(StorageError::Missing { .. }))
     );
     assert!(missing);

@@ -26,9 +26,9 @@ impl Handle {
     }
 
     /// Waits until the health is as wanted.
-    pub(crate) async fn wait_for_health(&self, is_wanted: impl FnMut(&Health) -> bool) {
+    pub(crate) async fn wait_for_health(&self, condition: impl FnMut(&Health) -> bool) {
         // This cannot fail, because the handle has the sender.
-        let _ = self.health().wait_for(is_wanted).await;
+        let _ = self.health().wait_for(condition).await;
     }
 
     /// False while this replica is behind and another one is not.
@@ -50,10 +50,10 @@ impl Handle {
     pub(crate) async fn check_health(self) {
         let mut status = self.status();
         let mut table = self.inner.peers.table();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut check = ServingCheck::default();
         let mut leaderless_since = None;
-        let mut asks_since = None;
+        let mut polling_since = None;
         let mut ticks = ticks(CHECK_INTERVAL);
         let mut is_tick = true;
 
@@ -65,9 +65,9 @@ impl Handle {
             // A replica that has not caught up since its start is not ready anyway. It has no
             // clients to send away, so it counts as current and asks no other replica.
             let is_current = !consensus.caught_up || self.leader_if_current().is_some();
-            let must_ask = check.observe(now - began, is_current, consensus.is_leader());
-            asks_since = holds_since(must_ask, asks_since, now);
-            if let Some(since) = asks_since {
+            let should_poll = check.observe(now - started, is_current, consensus.is_leader());
+            polling_since = holds_since(should_poll, polling_since, now);
+            if let Some(since) = polling_since {
                 // Ask at once, and then with each tick. An answer also wakes this loop, so asking
                 // at each wake-up would send heartbeats without a pause.
                 if is_tick || since == now {
@@ -75,35 +75,35 @@ impl Handle {
                 }
                 // Only answers to heartbeats that were sent since the asking began count. An older
                 // answer may name the leader from before the last election.
-                if let Some((at, leader)) = self.leader_of_others()
+                if let Some((at, leader)) = self.leader_from_peers()
                     && at >= since
                 {
-                    check.other_is_current(at - began, leader);
+                    check.record_current_peer(at - started, leader);
                 }
             }
 
             self.publish(Health {
                 failure: consensus.fatal.clone(),
                 has_caught_up: consensus.caught_up,
-                serving: check.serving(now - began),
+                serving: check.serving(now - started),
                 has_no_quorum: leaderless_since.is_some_and(|since| now >= since + ELECTION_TIME),
             });
 
             is_tick = tokio::select! {
                 _ = ticks.tick() => true,
                 () = health_may_change(&mut status, &consensus) => false,
-                _ = table.changed(), if must_ask => false,
+                _ = table.changed(), if should_poll => false,
             };
         }
     }
 
     /// The newest answer of a current replica whose leader is not this one, with its time.
-    fn leader_of_others(&self) -> Option<(Instant, u64)> {
+    fn leader_from_peers(&self) -> Option<(Instant, u64)> {
         let table = self.inner.peers.table();
         let table = table.borrow();
         table
             .values()
-            .filter_map(|peer| Some((peer.answered_at, peer.last.leader_if_current?)))
+            .filter_map(|peer| Some((peer.last_response_at, peer.last.leader_if_current?)))
             .filter(|(_, leader)| *leader != self.id())
             .max()
     }

@@ -24,14 +24,14 @@ impl Handle {
         change: Change,
         record: Record,
     ) -> Result<bool, ProposeError> {
-        let (reply, answer): (Reply<Option<u64>>, _) = oneshot::channel();
+        let (reply, response): (Reply<Option<u64>>, _) = oneshot::channel();
         self.queue(Input::Change(change, record, reply), Priority::High)?;
 
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         let unknown = || ProposeError::Unknown {
             reason: format!("it was not made within {} s", OUTCOME_TIMEOUT.as_secs()),
         };
-        let applied = match timeout_at(deadline, answer).await {
+        let applied = match timeout_at(deadline, response).await {
             Ok(Ok(result)) => result?,
             // Dropped without an answer: the request was never taken from the queue.
             Ok(Err(_)) => return Err(self.stopped()),
@@ -44,8 +44,9 @@ impl Handle {
         // The answer is sent during a round, and the status is published after it. Callers read the
         // new members from the status, so wait until the status includes the change.
         let mut status = self.inner.status.clone();
-        let is_shown = |status: &ConsensusStatus| status.applied >= index || status.fatal.is_some();
-        match timeout_at(deadline, status.wait_for(is_shown)).await {
+        let is_published =
+            |status: &ConsensusStatus| status.applied >= index || status.fatal.is_some();
+        match timeout_at(deadline, status.wait_for(is_published)).await {
             Ok(_) => Ok(true),
             Err(_) => Err(unknown()),
         }
@@ -53,28 +54,28 @@ impl Handle {
 
     /// Transfers the leadership to `to`, or to any other voter. Returns the new leader.
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, LeaderTransferError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.queue(Input::TransferLeadership(to, reply), Priority::High)
             .map_err(|_| LeaderTransferError::NotLeader)?;
-        let has_begun = answer.await.map_err(|_| LeaderTransferError::NotLeader)?;
-        has_begun?;
+        let started = response.await.map_err(|_| LeaderTransferError::NotLeader)?;
+        started?;
 
-        let own_id = self.id();
-        if to == Some(own_id) {
-            return Ok(own_id);
+        let local_id = self.id();
+        if to == Some(local_id) {
+            return Ok(local_id);
         }
         let mut status = self.inner.status.clone();
-        let successor_leads = status.wait_for(|status| {
-            let leader = status.leader().filter(|leader| *leader != own_id);
+        let transferred = status.wait_for(|status| {
+            let leader = status.leader().filter(|leader| *leader != local_id);
             leader.is_some_and(|leader| to.is_none_or(|to| to == leader))
         });
         // The guard must not outlive this statement: it cannot cross an await.
-        let leader = match timeout(LEADER_TIMEOUT, successor_leads).await {
+        let leader = match timeout(LEADER_TIMEOUT, transferred).await {
             Ok(Ok(status)) => status.leader(),
             Ok(Err(_)) | Err(_) => None,
         };
         let after = LEADER_TIMEOUT;
-        leader.ok_or(LeaderTransferError::NotTaken { to, after })
+        leader.ok_or(LeaderTransferError::TimedOut { to, after })
     }
 
     /// Stops this replica, which was removed and is not needed any more.

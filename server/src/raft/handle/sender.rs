@@ -16,10 +16,10 @@ use super::Handle;
 use crate::raft::membership::{Sender, could_change_without};
 
 /// The id and the disk id of a sender that is not known as a member, and was accepted.
-pub type NamedSender = Option<(u64, u64)>;
+pub type VerifiedSender = Option<(u64, u64)>;
 
 impl Handle {
-    /// Checks the sender of Raft messages. Keep `named` for the next messages of the same stream.
+    /// Checks the sender of Raft messages. Keep `verified` for the next messages of the same stream.
     ///
     /// # Errors
     ///
@@ -27,7 +27,7 @@ impl Handle {
     pub async fn check_sender(
         &self,
         sender: (u64, u64),
-        named: &mut NamedSender,
+        verified: &mut VerifiedSender,
     ) -> Result<(), MessageError> {
         let (id, disk_id) = sender;
         let (was_member, may_be_replaced) = {
@@ -45,7 +45,7 @@ impl Handle {
         };
 
         // The stream has been checked already.
-        if *named == Some(sender) {
+        if *verified == Some(sender) {
             return Ok(());
         }
 
@@ -54,34 +54,34 @@ impl Handle {
         let is_configured = !was_member && self.inner.peers.is_configured(id);
         if !is_configured {
             // If no member answers, all of them may have been replaced: see the module's comment.
-            let is_accepted = self.is_named_by_member(id).await.unwrap_or(may_be_replaced);
+            let is_accepted = self.is_known_to_peers(id).await.unwrap_or(may_be_replaced);
             if !is_accepted {
                 return Err(MessageError::NotAMember { from: id });
             }
         }
-        *named = Some(sender);
+        *verified = Some(sender);
         Ok(())
     }
 
     /// Whether another member names replica `id` as a voter. Only voters lead or ask for votes.
     /// `None`: no member answers.
-    async fn is_named_by_member(&self, id: u64) -> Option<bool> {
+    async fn is_known_to_peers(&self, id: u64) -> Option<bool> {
         let peers = &self.inner.peers;
         let members = peers.ids().into_iter().filter(|member| *member != id);
-        let mut answers: FuturesUnordered<_> =
+        let mut responses: FuturesUnordered<_> =
             members.map(|member| peers.identify(member)).collect();
 
-        let mut is_named = None;
-        while let Some(answer) = answers.next().await {
-            let Ok(answer) = answer else { continue };
-            if answer.cluster_id != self.cluster_id() {
+        let mut is_known = None;
+        while let Some(response) = responses.next().await {
+            let Ok(response) = response else { continue };
+            if response.cluster_id != self.cluster_id() {
                 continue;
             }
-            if answer.voters.iter().any(|voter| voter.replica_id == id) {
+            if response.voters.iter().any(|voter| voter.replica_id == id) {
                 return Some(true);
             }
-            is_named = Some(false);
+            is_known = Some(false);
         }
-        is_named
+        is_known
     }
 }

@@ -10,14 +10,14 @@ use trimtab_proto::internal::v1::RaftRequest;
 
 use super::super::error::DeliverError;
 use super::super::message::{self, MessageError};
-use super::{Handle, RETRY_PAUSE};
+use super::{Handle, RETRY_BACKOFF};
 use crate::raft::membership::Member;
-use crate::raft::node::{counts_from_any_sender, read_message};
+use crate::raft::node::{is_accepted_from_any_sender, read_message};
 use crate::raft::request::Input;
 use crate::raft::storage::records::Identity;
-use crate::raft::transport::AnswerTo;
+use crate::raft::transport::ReplyTo;
 
-/// Attempts to queue a received snapshot, [`RETRY_PAUSE`] apart.
+/// Attempts to queue a received snapshot, [`RETRY_BACKOFF`] apart.
 const INSTALL_ATTEMPTS: u32 = 100;
 
 impl Handle {
@@ -33,7 +33,7 @@ impl Handle {
             });
         }
         if to.disk_id != local.disk_id {
-            return Err(MessageError::OtherDisk {
+            return Err(MessageError::DiskMismatch {
                 id: local.replica_id,
                 found: to.disk_id,
                 expected: local.disk_id,
@@ -63,23 +63,23 @@ impl Handle {
         // A follower may have missed a change of members. So it answers a leader or candidate of
         // the current or a later term, even if it knows that id with another disk. A leader knows
         // all members, and answers only their disks.
-        let (term, leads) = {
+        let (term, is_leader) = {
             let status = self.inner.status.borrow();
             (status.term, status.is_leader())
         };
-        let may_lead = messages
-            .iter()
-            .any(|message| counts_from_any_sender(message.get_msg_type()) && message.term >= term);
+        let may_lead = messages.iter().any(|message| {
+            is_accepted_from_any_sender(message.get_msg_type()) && message.term >= term
+        });
         let contact = Member {
             address: request.from_address,
             disk_id: request.from_disk,
         };
-        let answer = if may_lead && !leads {
-            AnswerTo::AnyDisk
+        let reply_to = if may_lead && !is_leader {
+            ReplyTo::AnyDisk
         } else {
-            AnswerTo::KnownDisk
+            ReplyTo::KnownDisk
         };
-        self.inner.peers.learn_address(from, contact, answer);
+        self.inner.peers.learn_address(from, contact, reply_to);
 
         let input = Input::Step {
             from_disk: request.from_disk,
@@ -122,7 +122,7 @@ impl Handle {
                 Err(TrySendError::Full(returned)) => input = returned,
                 Err(TrySendError::Disconnected(_)) => return Err(self.not_delivered()),
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
         Err(DeliverError::Full)
     }

@@ -7,7 +7,7 @@ use super::*;
 impl Replica {
     /// The work of the next round. `None` if there is none, or the last batch was not saved yet.
     pub fn next_batch(&mut self) -> Option<Batch> {
-        let has_work = self.node.has_ready() || self.owes_commit;
+        let has_work = self.node.has_ready() || self.must_save_commit;
         if self.round.is_some() || !has_work {
             return None;
         }
@@ -22,7 +22,7 @@ impl Replica {
         // Raft asks for a sync only for new entries, a snapshot, a term or a vote. A commit index
         // that covers a change of members must be durable too.
         let commits_member_change =
-            self.owes_commit || self.commits_member_change(ready.committed_entries());
+            self.must_save_commit || self.commits_member_change(ready.committed_entries());
         let save = (ready.must_sync() || commits_member_change).then(|| Save {
             snapshot: snapshot.clone(),
             entries: entries.clone(),
@@ -30,13 +30,13 @@ impl Replica {
         });
         if save.is_some() {
             self.saved_commit = self.hard_state.commit;
-            self.owes_commit = false;
+            self.must_save_commit = false;
         }
 
         let mut messages = ready.take_messages();
         let mut messages_after_save = ready.take_persisted_messages();
-        self.describe_log(&mut messages);
-        self.describe_log(&mut messages_after_save);
+        self.attach_leader_log(&mut messages);
+        self.attach_leader_log(&mut messages_after_save);
         if commits_member_change {
             // No replica may learn of the change before its commit index is on this disk. So the
             // messages that are usually sent at once also wait for the save, behind those that the
@@ -65,11 +65,11 @@ impl Replica {
     /// change by then, it would ask that member for its vote.
     fn commits_member_change(&self, committed: &[Entry]) -> bool {
         let not_saved = self.saved_commit + 1..=self.hard_state.commit;
-        let leads = self.node.raft.state == StateRole::Leader;
+        let is_leader = self.node.raft.state == StateRole::Leader;
         let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         // A leader announces a commit index before Raft returns all entries up to it, so the leader
         // also checks the index of its pending change.
-        let commits_pending = leads && not_saved.contains(&self.node.raft.pending_conf_index);
+        let commits_pending = is_leader && not_saved.contains(&self.node.raft.pending_conf_index);
         commits_pending
             || committed
                 .iter()
@@ -97,7 +97,7 @@ impl Replica {
         // If Raft has ignored the last snapshot message, its content is not needed any more.
         self.received_snapshot = None;
 
-        self.log_bytes_since_snapshot += round.entries.iter().map(size_of).sum::<u64>();
+        self.log_bytes_since_snapshot += round.entries.iter().map(entry_size).sum::<u64>();
         self.node.mut_store().append(round.entries);
 
         // Tell Raft that the entries are durable. On a leader this can commit more entries, which
@@ -110,11 +110,11 @@ impl Replica {
         }
 
         effects.messages = light.take_messages();
-        self.describe_log(&mut effects.messages);
+        self.attach_leader_log(&mut effects.messages);
         committed.append(&mut light.take_committed_entries());
         if self.commits_member_change(&committed) {
             // The messages wait for the next batch, which writes the commit index.
-            self.owes_commit = true;
+            self.must_save_commit = true;
             self.messages_awaiting_commit.append(&mut effects.messages);
         }
 
@@ -139,7 +139,7 @@ impl Replica {
         }
 
         let role_state = RoleState {
-            leads_up_to_date: self.leads_up_to_date(),
+            is_caught_up_leader: self.is_caught_up_leader(),
             ..role_state(&self.node)
         };
         effects.role_changed = mem::replace(&mut self.role_state, role_state) != role_state;
@@ -156,7 +156,7 @@ impl Replica {
             return self.apply_change(&entry, effects);
         }
 
-        let command = command_of(&entry).map_err(|source| FatalError::UnreadableEntry {
+        let command = entry_command(&entry).map_err(|source| FatalError::UnreadableEntry {
             index: entry.index,
             source,
         })?;
@@ -170,7 +170,7 @@ impl Replica {
         let applied = self.registry.apply(at, &command);
         effects.events.extend(applied.events);
         if let Some(id) = ProposalId::from_bytes(&entry.context) {
-            effects.decided.push(AppliedProposal {
+            effects.applied_proposals.push(AppliedProposal {
                 id,
                 index: entry.index,
                 result: applied.outcome,

@@ -17,8 +17,8 @@ use raft::eraftpb::{ConfChangeType, Entry, EntryType, Message, MessageType};
 use super::super::membership::{MEMBERS_MAX, Record};
 use super::*;
 use crate::raft::conf_change::{
-    Change, ChangeError, ChangeProposal, LeaderTransferError, Logged, PROMOTE_LAG_MAX, change_of,
-    check_voters,
+    Change, ChangeError, ChangeProposal, ConfChangeEntry, LeaderTransferError, PROMOTE_LAG_MAX,
+    check_voters, entry_cluster_change,
 };
 use trimtab_registry::event::Event;
 use trimtab_registry::text::Identity;
@@ -81,7 +81,7 @@ impl Replica {
         record: Record,
     ) -> Result<ChangeProposal, ChangeError> {
         change.check()?;
-        if !self.leads_up_to_date() || self.node.raft.lead_transferee.is_some() {
+        if !self.is_caught_up_leader() || self.node.raft.lead_transferee.is_some() {
             return Err(ChangeError::NotLeader);
         }
         if self.is_changing() {
@@ -104,7 +104,7 @@ impl Replica {
             return Ok(ChangeProposal::Unchanged);
         };
 
-        let logged = Logged::new(&steps, added, Some(record));
+        let logged = ConfChangeEntry::new(&steps, added, Some(record));
         let mut entry = Entry {
             data: logged.to_bytes(),
             context: Bytes::copy_from_slice(&proposal_id.to_bytes()),
@@ -172,7 +172,7 @@ impl Replica {
             return Ok(None);
         }
         if members.get(id).is_some() {
-            return Err(ChangeError::OtherDisk { id });
+            return Err(ChangeError::DiskMismatch { id });
         }
         if members.was_removed(member.disk_id) {
             return Err(ChangeError::DiskRemoved { id });
@@ -214,7 +214,7 @@ impl Replica {
             let replaces_member =
                 replacing.is_some_and(|replaced| self.membership().get(replaced).is_some());
             if replaces_member {
-                return Err(ChangeError::VotesAlready { id });
+                return Err(ChangeError::AlreadyVoter { id });
             }
             return Ok(None);
         }
@@ -224,7 +224,7 @@ impl Replica {
                 return Err(ChangeError::NotAMember { id: replaced });
             }
             if replaced == self.id() {
-                return Err(ChangeError::Leads { id: replaced });
+                return Err(ChangeError::IsLeader { id: replaced });
             }
             if !voters.contains(&replaced) {
                 return Err(ChangeError::NotAVoter { id: replaced });
@@ -236,7 +236,7 @@ impl Replica {
             return Err(ChangeError::Behind { id, behind });
         }
         if !self.peer_activity.is_reachable(id) {
-            return Err(ChangeError::NoAnswer { id });
+            return Err(ChangeError::Unresponsive { id });
         }
 
         voters.retain(|voter| Some(*voter) != replacing);
@@ -266,7 +266,7 @@ impl Replica {
             return Err(ChangeError::LastVoter { id });
         }
         if id == self.id() {
-            return Err(ChangeError::Leads { id });
+            return Err(ChangeError::IsLeader { id });
         }
 
         if voters.contains(&id) && !force {
@@ -282,11 +282,11 @@ impl Replica {
 
     /// Checks that enough of `voters` are reachable to form a quorum.
     fn check_quorum(&self, voters: &[u64]) -> Result<(), ChangeError> {
-        let own_id = self.id();
+        let local_id = self.id();
         let unreachable: Vec<u64> = voters
             .iter()
             .copied()
-            .filter(|id| *id != own_id && !self.peer_activity.is_reachable(*id))
+            .filter(|id| *id != local_id && !self.peer_activity.is_reachable(*id))
             .collect();
 
         let needed = voters.len() / 2 + 1;
@@ -314,7 +314,7 @@ impl Replica {
             return Err(FatalError::MembershipChange { index, reason });
         }
 
-        let logged = Logged::from_bytes(&entry.data)
+        let logged = ConfChangeEntry::from_bytes(&entry.data)
             .map_err(|source| FatalError::UnreadableEntry { index, source })?;
         let impossible = |reason: String| FatalError::MembershipChange { index, reason };
         let roles = self
@@ -324,14 +324,14 @@ impl Replica {
 
         let mut membership = self.membership().clone();
         membership.apply(index, logged.added, &roles);
-        if let Some(flaw) = membership.flaw(&roles) {
-            return Err(impossible(flaw));
+        if let Some(violation) = membership.violation(&roles) {
+            return Err(impossible(violation));
         }
         self.set_membership(membership);
         effects.members_changed = true;
 
-        let change =
-            change_of(entry).map_err(|source| FatalError::UnreadableEntry { index, source })?;
+        let change = entry_cluster_change(entry)
+            .map_err(|source| FatalError::UnreadableEntry { index, source })?;
         if let Some(change) = change {
             let change = self.registry.record(change);
             effects.events.push(Event::ClusterChanged(change));
@@ -393,13 +393,13 @@ impl Replica {
 
         // While other messages wait for the commit index to be written, the resignation waits
         // behind them. The successor should learn of the commit before it starts its election.
-        let resignation = self.resignation();
-        let outgoing = if self.owes_commit {
+        let timeout_now = self.timeout_now();
+        let outgoing = if self.must_save_commit {
             &mut self.messages_awaiting_commit
         } else {
             &mut effects.messages
         };
-        outgoing.extend(resignation);
+        outgoing.extend(timeout_now);
 
         let term = self.term();
         self.node.raft.become_follower(term, INVALID_ID);
@@ -420,7 +420,7 @@ impl Replica {
     }
 
     /// Stops the replica when a snapshot does not name it as a member.
-    pub(super) fn must_be_member(&self) -> Result<(), FatalError> {
+    pub(super) fn check_membership(&self) -> Result<(), FatalError> {
         let id = self.id();
         if self.is_removed() {
             Err(FatalError::Removed { id })

@@ -47,26 +47,26 @@ pub(super) struct Divergence {
     election_ticks: usize,
     /// The last leader from which a message was accepted.
     accepted: Option<Leadership>,
-    ignored: Option<Ignored>,
+    ignored: Option<IgnoredLeader>,
 }
 
 /// A leader whose messages are ignored.
 #[derive(Debug)]
-struct Ignored {
+struct IgnoredLeader {
     leadership: Leadership,
-    difference: Difference,
+    mismatch: LogMismatch,
     /// The number of ticks in which the leader sent messages. Time without messages says nothing
     /// about its quorum.
     active_ticks: usize,
     /// Ticks since the leader's last message.
-    silent_ticks: usize,
+    idle_ticks: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Difference {
+enum LogMismatch {
     /// The leader has other entries than those that are committed here. This holds for its whole
     /// term.
-    OtherEntries,
+    ConflictingEntries,
     /// The leader's log ends before the entries that are committed here. Its next message may show
     /// more.
     ShortLog,
@@ -83,10 +83,10 @@ impl Divergence {
 
     pub(super) fn tick(&mut self) {
         if let Some(ignored) = &mut self.ignored {
-            ignored.silent_ticks += 1;
+            ignored.idle_ticks += 1;
         }
         let limit = FORGET_AFTER_TIMEOUTS * self.election_ticks;
-        self.ignored.take_if(|ignored| ignored.silent_ticks > limit);
+        self.ignored.take_if(|ignored| ignored.idle_ticks > limit);
     }
 
     fn accept(&mut self, leadership: Leadership) {
@@ -97,28 +97,28 @@ impl Divergence {
 
     /// Records an ignored message. Returns whether its sender has kept a quorum without this
     /// replica.
-    fn ignore(&mut self, leadership: Leadership, difference: Difference) -> bool {
+    fn ignore(&mut self, leadership: Leadership, mismatch: LogMismatch) -> bool {
         self.ignored
             .take_if(|ignored| ignored.leadership != leadership);
-        let ignored = self.ignored.get_or_insert(Ignored {
+        let ignored = self.ignored.get_or_insert(IgnoredLeader {
             leadership,
-            difference,
+            mismatch,
             active_ticks: 1,
-            silent_ticks: 0,
+            idle_ticks: 0,
         });
 
-        ignored.difference = difference;
+        ignored.mismatch = mismatch;
         // Only the first message of a tick counts, so that the count measures time.
-        if ignored.silent_ticks > 0 {
+        if ignored.idle_ticks > 0 {
             ignored.active_ticks += 1;
         }
-        ignored.silent_ticks = 0;
+        ignored.idle_ticks = 0;
         ignored.active_ticks > STOP_AFTER_TIMEOUTS * self.election_ticks
     }
 
-    fn has_other_entries(&self, leadership: Leadership) -> bool {
+    fn has_conflicting_entries(&self, leadership: Leadership) -> bool {
         self.ignored.as_ref().is_some_and(|ignored| {
-            ignored.leadership == leadership && ignored.difference == Difference::OtherEntries
+            ignored.leadership == leadership && ignored.mismatch == LogMismatch::ConflictingEntries
         })
     }
 }
@@ -128,13 +128,13 @@ impl Replica {
     /// minute.
     pub fn contradicted_by(&self) -> Option<u64> {
         let ignored = self.divergence.ignored.as_ref()?;
-        let is_certain = ignored.difference == Difference::OtherEntries
+        let is_certain = ignored.mismatch == LogMismatch::ConflictingEntries
             || ignored.active_ticks >= REPORT_AFTER_TICKS;
         is_certain.then_some(ignored.leadership.leader)
     }
 
     /// Adds the description of this log to the messages that this replica sends as a leader.
-    pub(super) fn describe_log(&self, messages: &mut [Message]) {
+    pub(super) fn attach_leader_log(&self, messages: &mut [Message]) {
         for message in messages {
             // The hash must end at an entry that the receiver probably has, or the receiver cannot
             // compare it. Hashes exist only for applied entries.
@@ -166,14 +166,14 @@ impl Replica {
         };
 
         let leadership = Leadership::from_message(message);
-        let Some(difference) = self.difference(message, log) else {
+        let Some(mismatch) = self.mismatch(message, log) else {
             self.divergence.accept(leadership);
-            self.own_progress.leader_index = log.last_index;
+            self.local_progress.leader_index = log.last_index;
             return Ok(true);
         };
 
         let reported_before = self.contradicted_by();
-        if self.divergence.ignore(leadership, difference) {
+        if self.divergence.ignore(leadership, mismatch) {
             return Err(FatalError::Diverged {
                 id: self.id(),
                 commit: self.commit(),
@@ -193,7 +193,7 @@ impl Replica {
         Ok(false)
     }
 
-    fn difference(&self, message: &Message, log: LeaderLog) -> Option<Difference> {
+    fn mismatch(&self, message: &Message, log: LeaderLog) -> Option<LogMismatch> {
         let leadership = Leadership::from_message(message);
         let hashes = log.hash.zip(self.log_hashes.at(log.hash_index));
         let has_other_hash =
@@ -207,12 +207,15 @@ impl Replica {
                 .store()
                 .term_at(message.index)
                 .is_some_and(|term| term != message.log_term);
-        if has_other_hash || follows_other_term || self.divergence.has_other_entries(leadership) {
-            return Some(Difference::OtherEntries);
+        if has_other_hash
+            || follows_other_term
+            || self.divergence.has_conflicting_entries(leadership)
+        {
+            return Some(LogMismatch::ConflictingEntries);
         }
 
         // After the first accepted message, a short log only means that the message was overtaken.
         let is_new = self.divergence.accepted != Some(leadership);
-        (is_new && log.last_index < self.commit()).then_some(Difference::ShortLog)
+        (is_new && log.last_index < self.commit()).then_some(LogMismatch::ShortLog)
     }
 }

@@ -1,7 +1,7 @@
 //! Starts an election at once when the leader's process has ended, without the election timeout.
 //!
 //! When a process is killed, its kernel refuses connections to it. A replica that detects this
-//! calls [`Replica::report_process_ended`], and forgets the leader. Then the voters start elections
+//! calls [`Replica::report_process_exited`], and forgets the leader. Then the voters start elections
 //! in turn, one per tick, so that two of them rarely compete in one term.
 //!
 //! This is not needed for safety. An election needs the votes of a quorum, and a voter that still
@@ -30,10 +30,10 @@ pub(super) struct FastElection {
 
 impl Replica {
     /// Must be called when the process of a peer has ended: nothing listens at its address.
-    pub fn report_process_ended(&mut self, peer: u64) {
+    pub fn report_process_exited(&mut self, peer: u64) {
         self.peer_activity.message_lost(peer);
-        let follows = self.role() == Role::Follower && self.node.raft.leader_id == peer;
-        if !follows {
+        let is_follower = self.role() == Role::Follower && self.node.raft.leader_id == peer;
+        if !is_follower {
             return;
         }
 

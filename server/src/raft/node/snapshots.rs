@@ -9,12 +9,12 @@ use super::*;
 
 /// A snapshot below this size costs little, so the number of new entries alone decides when it is
 /// taken.
-const SMALL_BYTES_MAX: u64 = 1 << 20;
+const SMALL_SNAPSHOT_BYTES_MAX: u64 = 1 << 20;
 
 /// A larger snapshot is taken when the log has grown by a quarter of its size. So each byte of a
 /// change costs four bytes of snapshots, at any number of instances. The log adds a quarter to
 /// memory and restart time.
-const LOG_PARTS: u64 = 4;
+const LOG_SIZE_DIVISOR: u64 = 4;
 
 /// Even a quiet cluster takes snapshots this often. If a replica crashes and restarts as a newer
 /// release, whatever isn't in a snapshot is replayed under that release's rules.
@@ -30,16 +30,16 @@ impl Replica {
     pub fn due_snapshot(&self) -> Option<SnapshotJob> {
         let new_entries = self.applied().saturating_sub(self.snapshot_index());
         let last_bytes = self.snapshot_bytes();
-        let has_grown_enough =
-            last_bytes < SMALL_BYTES_MAX || self.log_bytes_since_snapshot >= last_bytes / LOG_PARTS;
+        let has_grown_enough = last_bytes < SMALL_SNAPSHOT_BYTES_MAX
+            || self.log_bytes_since_snapshot >= last_bytes / LOG_SIZE_DIVISOR;
         let is_regular = new_entries >= self.snapshot_count && has_grown_enough;
         let is_periodic = self.ticks_to_snapshot == 0;
-        let is_due = (is_regular || is_periodic) && !self.sends_snapshot()
+        let is_due = (is_regular || is_periodic) && !self.is_sending_snapshot()
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
-            || self.node.store().is_newer_wanted();
+            || self.node.store().needs_newer_snapshot();
 
         // A removed replica takes no snapshot. The snapshot would not name it as a member, so the
-        // replica could not start again (`must_be_member`) while the others still need its vote.
+        // replica could not start again (`check_membership`) while the others still need its vote.
         if !is_due || new_entries == 0 || self.round.is_some() || self.is_removed() {
             return None;
         }
@@ -54,7 +54,7 @@ impl Replica {
     /// Whether a follower is receiving a snapshot. The follower then needs the entries after that
     /// snapshot. If the log were cut meanwhile, the follower would need the next snapshot, and
     /// might never catch up.
-    fn sends_snapshot(&self) -> bool {
+    fn is_sending_snapshot(&self) -> bool {
         let mut followers = self.node.raft.prs().iter();
         self.role() == Role::Leader
             && followers.any(|(_, progress)| progress.state == ProgressState::Snapshot)
@@ -75,7 +75,7 @@ impl Replica {
         let base = self
             .node
             .store()
-            .cut_before(index, self.trailing_entries, TRAILING_BYTES_MAX)
+            .compaction_point(index, self.trailing_entries, TRAILING_BYTES_MAX)
             .ok_or_else(|| FatalError::Raft(format!("entry {index} is not in the log")))?;
         Ok(Some(Compaction {
             snapshot,
@@ -132,7 +132,7 @@ impl Replica {
         self.log_bytes_since_snapshot = 0;
         self.node.mut_store().install(snapshot);
         self.set_membership(state.membership);
-        self.must_be_member()
+        self.check_membership()
     }
 }
 
@@ -154,8 +154,8 @@ pub(super) fn read_snapshot(snapshot: &Snapshot) -> Result<State, EntryError> {
 
     let state = decode_state(&snapshot.data)?;
     let roles = metadata.get_conf_state();
-    let flaw = conf_state_flaw(roles).map(str::to_owned);
-    match flaw.or_else(|| state.membership.flaw(roles)) {
+    let violation = conf_state_violation(roles).map(str::to_owned);
+    match violation.or_else(|| state.membership.violation(roles)) {
         None => Ok(state),
         Some(reason) => Err(malformed("a snapshot", &reason)),
     }

@@ -3,9 +3,9 @@
 mod cadence;
 mod cluster;
 mod divergence;
+mod fast_election;
 mod late_rejection;
 mod members;
-mod orphaned;
 
 use super::super::entry::encode_command;
 use super::super::testing::register;
@@ -20,17 +20,17 @@ fn proposals_of_elected_leader_are_applied_on_all_replicas() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(2);
     cluster.propose_all(2, 1..=5);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(1), 5);
-    let decided = &cluster.members[&2].decided;
-    let marks: Vec<u64> = decided.iter().map(|d| d.id.sequence).collect();
-    assert_eq!(marks, [1, 2, 3, 4, 5]);
-    assert!(decided.iter().all(|d| d.result.is_ok()));
+    let applied_proposals = &cluster.members[&2].applied_proposals;
+    let proposals: Vec<u64> = applied_proposals.iter().map(|d| d.id.sequence).collect();
+    assert_eq!(proposals, [1, 2, 3, 4, 5]);
+    assert!(applied_proposals.iter().all(|d| d.result.is_ok()));
     assert_eq!(cluster.at(3).leader_id(), 2);
     assert_eq!(cluster.at(2).followers(), [1, 3]);
     assert!(cluster.at(3).followers().is_empty());
-    assert!(cluster.at(2).leads_up_to_date());
-    assert!(!cluster.at(1).leads_up_to_date());
+    assert!(cluster.at(2).is_caught_up_leader());
+    assert!(!cluster.at(1).is_caught_up_leader());
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn long_election_timeout_elects_a_leader_although_each_message_is_slow() {
         cluster.restart(id);
     }
     let is_elected = (0..200).any(|_| {
-        let arriving = std::mem::take(&mut cluster.on_the_way);
+        let arriving = std::mem::take(&mut cluster.in_flight);
         for _ in 0..DELAY_TICKS {
             (1..=3).for_each(|id| cluster.at(id).tick());
         }
@@ -74,7 +74,7 @@ fn long_election_timeout_elects_a_leader_although_each_message_is_slow() {
             cluster.deliver(message);
         }
         (1..=3).for_each(|id| cluster.work(id));
-        (1..=3).any(|id| cluster.at(id).leads_up_to_date())
+        (1..=3).any(|id| cluster.at(id).is_caught_up_leader())
     });
     assert!(is_elected);
 }
@@ -94,13 +94,13 @@ fn single_replica_leads_and_commits_at_once() {
 fn proposal_through_follower_is_applied_everywhere_and_none_is_taken_without_leader() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.settle();
-    assert_eq!(cluster.propose(1, 1), Err(NotProposed::NoLeader));
+    assert_eq!(cluster.propose(1, 1), Err(ProposalDropped::NoLeader));
     cluster.elect(2);
     cluster.propose_all(1, 2..=2);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(1), 1);
-    let decided = &cluster.members[&1].decided;
-    let own = decided
+    let applied_proposals = &cluster.members[&1].applied_proposals;
+    let own = applied_proposals
         .iter()
         .filter(|decision| decision.id.incarnation == 101);
     assert_eq!(
@@ -116,7 +116,7 @@ fn late_proposal_has_no_effect_in_a_later_term() {
     cluster.elect(2);
     cluster.propose(1, 1).expect("knows the leader");
     cluster.work(1);
-    let late = cluster.on_the_way.pop_front().expect("a proposal");
+    let late = cluster.in_flight.pop_front().expect("a proposal");
     assert_eq!(late.get_msg_type(), MessageType::MsgPropose);
     assert_eq!(cluster.at(2).transfer_leadership(Some(3)), Ok(()));
     cluster.settle();
@@ -128,9 +128,9 @@ fn late_proposal_has_no_effect_in_a_later_term() {
     cluster.deliver(late);
     cluster.settle();
     assert_eq!(cluster.at(2).last_index(), last + 1);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(2), 0);
-    assert!(cluster.members[&1].decided.is_empty());
+    assert!(cluster.members[&1].applied_proposals.is_empty());
 }
 
 #[test]
@@ -140,12 +140,12 @@ fn proposals_of_a_round_share_one_message() {
     let commands = (1..=50)
         .map(|sequence| {
             let command = register("catalog", &format!("i{sequence}"));
-            let mark = ProposalId {
+            let proposal_id = ProposalId {
                 incarnation: 101,
                 sequence,
                 term: 2,
             };
-            (mark, encode_command(&command))
+            (proposal_id, encode_command(&command))
         })
         .collect();
     cluster.at(1).propose(commands).expect("it leads");
@@ -162,7 +162,7 @@ fn follower_acknowledges_entries_only_after_they_are_saved() {
     cluster.propose(1, 1).expect("it leads");
     cluster.work(1);
     let append = cluster
-        .on_the_way
+        .in_flight
         .iter()
         .find(|message| message.to == 2)
         .cloned()
@@ -181,15 +181,15 @@ fn restarted_replicas_continue_from_their_disks() {
     let mut cluster = Cluster::new(3, 7, 3);
     cluster.elect(1);
     cluster.propose_all(1, 1..=20);
-    cluster.agree();
+    cluster.assert_converged();
     for id in 1..=3 {
         cluster.restart(id);
     }
     cluster.elect(3);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(2), 20);
     cluster.propose_all(3, 21..=22);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(1), 22);
 }
 
@@ -202,14 +202,14 @@ fn follower_far_behind_catches_up_by_snapshot() {
     assert!(cluster.at(1).snapshot_index() > 30);
     cluster.heal();
     cluster.tick(10);
-    cluster.agree();
-    assert_eq!(cluster.members[&3].restorations, 1);
+    cluster.assert_converged();
+    assert_eq!(cluster.members[&3].restores, 1);
     assert_eq!(cluster.instances(3), 35);
     // It has the snapshot on disk, and continues from there.
     cluster.restart(3);
     cluster.tick(10);
     cluster.propose_all(1, 36..=36);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(3), 36);
 }
 
@@ -221,8 +221,8 @@ fn follower_a_little_behind_catches_up_by_entries() {
     cluster.propose_all(1, 1..=35);
     cluster.heal();
     cluster.tick(10);
-    cluster.agree();
-    assert_eq!(cluster.members[&3].restorations, 0);
+    cluster.assert_converged();
+    assert_eq!(cluster.members[&3].restores, 0);
 }
 
 #[test]
@@ -232,12 +232,12 @@ fn lost_snapshot_is_sent_again() {
     cluster.isolate(3);
     cluster.propose_all(1, 1..=35);
     // The connection works again, but the snapshot is lost.
-    cluster.cut.remove(&(3, 1));
-    cluster.cut.remove(&(1, 3));
+    cluster.partitions.remove(&(3, 1));
+    cluster.partitions.remove(&(1, 3));
     cluster.at(1).tick();
     cluster.at(1).tick();
     cluster.work(1);
-    while let Some(message) = cluster.on_the_way.pop_front() {
+    while let Some(message) = cluster.in_flight.pop_front() {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             cluster.at(1).report_snapshot(3, false);
         } else {
@@ -247,10 +247,10 @@ fn lost_snapshot_is_sent_again() {
             cluster.work(id);
         }
     }
-    assert_eq!(cluster.members[&3].restorations, 0);
+    assert_eq!(cluster.members[&3].restores, 0);
     cluster.tick(10);
-    cluster.agree();
-    assert_eq!(cluster.members[&3].restorations, 1);
+    cluster.assert_converged();
+    assert_eq!(cluster.members[&3].restores, 1);
 }
 
 #[test]
@@ -266,20 +266,20 @@ fn isolated_leader_steps_down_and_its_uncommitted_entries_are_replaced() {
     assert_ne!(cluster.at(1).role(), Role::Leader);
     assert_eq!(cluster.at(1).leader_id(), 0);
     assert!(cluster.members[&1].role_changes > changes);
-    let successor = cluster.tick_until_led_by(&[2, 3]);
+    let successor = cluster.wait_for_leader(&[2, 3]);
     cluster.propose_all(successor, 3..=3);
     cluster.heal();
     cluster.tick(25);
-    cluster.agree();
+    cluster.assert_converged();
     // Proposals 1 and 3 were applied, proposal 2 was not.
     assert_eq!(cluster.instances(1), 2);
-    let marks: Vec<u64> = cluster.members[&1]
-        .decided
+    let proposals: Vec<u64> = cluster.members[&1]
+        .applied_proposals
         .iter()
-        .filter(|decided| decided.id.incarnation == 101)
-        .map(|decided| decided.id.sequence)
+        .filter(|applied_proposals| applied_proposals.id.incarnation == 101)
+        .map(|applied_proposals| applied_proposals.id.sequence)
         .collect();
-    assert_eq!(marks, [1]);
+    assert_eq!(proposals, [1]);
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn returning_old_leader_does_not_disturb_the_new_one() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.isolate(1);
-    cluster.tick_until_led_by(&[2, 3]);
+    cluster.wait_for_leader(&[2, 3]);
     let term = cluster.at(2).term();
     // While it was isolated, its requests for votes did not raise the term.
     cluster.heal();
@@ -305,12 +305,12 @@ fn leadership_is_transferred_to_an_up_to_date_voter() {
     cluster.propose_all(1, 4..=4);
     cluster.tick(20);
     assert_eq!(cluster.at(1).transfer_leadership(None), Ok(()));
-    assert_eq!(cluster.propose(1, 5), Err(NotProposed::NoLeader));
+    assert_eq!(cluster.propose(1, 5), Err(ProposalDropped::NoLeader));
     cluster.settle();
     assert_eq!(cluster.at(2).role(), Role::Leader);
     assert_eq!(cluster.at(1).leader_id(), 2);
-    let refused = cluster.at(1).transfer_leadership(None);
-    assert_eq!(refused, Err(LeaderTransferError::NotLeader));
+    let rejected = cluster.at(1).transfer_leadership(None);
+    assert_eq!(rejected, Err(LeaderTransferError::NotLeader));
 }
 
 #[test]
@@ -335,20 +335,21 @@ fn read_is_not_answered_by_a_response_to_an_earlier_process() {
     cluster.elect(1);
     cluster.at(2).read_index(7);
     while !cluster
-        .on_the_way
+        .in_flight
         .iter()
         .any(|message| message.get_msg_type() == MessageType::MsgReadIndexResp)
     {
         let ids: Vec<u64> = cluster.members.keys().copied().collect();
         ids.into_iter().for_each(|id| cluster.work(id));
-        let is_answer = |message: &Message| message.get_msg_type() == MessageType::MsgReadIndexResp;
-        if !cluster.on_the_way.iter().any(is_answer) {
-            let message = cluster.on_the_way.pop_front().expect("is under way");
+        let is_response =
+            |message: &Message| message.get_msg_type() == MessageType::MsgReadIndexResp;
+        if !cluster.in_flight.iter().any(is_response) {
+            let message = cluster.in_flight.pop_front().expect("is under way");
             cluster.deliver(message);
         }
     }
     // The answer is late: meanwhile the replica restarts, and the others commit another entry.
-    let mut late = std::mem::take(&mut cluster.on_the_way);
+    let mut late = std::mem::take(&mut cluster.in_flight);
     late.retain(|message| message.get_msg_type() == MessageType::MsgReadIndexResp);
     cluster.configs.get_mut(&2).expect("a member").incarnation += 1_000;
     cluster.restart(2);
@@ -357,7 +358,7 @@ fn read_is_not_answered_by_a_response_to_an_earlier_process() {
     cluster.heal();
     cluster.at(2).read_index(7);
     cluster.work(2);
-    cluster.on_the_way.clear();
+    cluster.in_flight.clear();
     for message in late {
         cluster.deliver(message);
     }
@@ -385,9 +386,9 @@ fn messages_from_id_0_and_from_the_replica_itself_are_refused() {
         message.from = from;
         message.to = 1;
         message.term = 5;
-        let refused = cluster.at(1).step(11, message);
-        let Err(StepError::Refused(MessageError::NotAMember { .. })) = refused else {
-            panic!("{refused:?}");
+        let rejected = cluster.at(1).step(11, message);
+        let Err(StepError::Rejected(MessageError::NotAMember { .. })) = rejected else {
+            panic!("{rejected:?}");
         };
     }
     assert_eq!(cluster.at(1).term(), 1);
@@ -403,7 +404,7 @@ fn replica_with_emptied_disk_stops_when_it_follows_the_leader() {
     cluster.at(1).tick();
     cluster.work(1);
     let heartbeat = cluster
-        .on_the_way
+        .in_flight
         .iter()
         .find(|m| m.to == 2 && m.get_msg_type() == MessageType::MsgHeartbeat)
         .cloned()
@@ -416,9 +417,9 @@ fn replica_with_emptied_disk_stops_when_it_follows_the_leader() {
         assert_eq!(cluster.at(2).commit(), 1);
     }
     assert!(cluster.at(2).step(11, heartbeat.clone()).is_ok());
-    let refused = cluster.at(2).step(11, heartbeat);
-    let Err(StepError::Fatal(FatalError::LostEntries { last: 1, .. })) = refused else {
-        panic!("{refused:?}");
+    let rejected = cluster.at(2).step(11, heartbeat);
+    let Err(StepError::Fatal(FatalError::LostEntries { last: 1, .. })) = rejected else {
+        panic!("{rejected:?}");
     };
 }
 
@@ -437,10 +438,10 @@ fn unreadable_snapshot_is_refused_and_replaces_nothing() {
     message.set_snapshot(snapshot);
     assert!(matches!(
         cluster.at(2).step(11, message),
-        Err(StepError::Refused(MessageError::Malformed { .. }))
+        Err(StepError::Rejected(MessageError::Malformed { .. }))
     ));
     cluster.settle();
-    assert_eq!(cluster.members[&2].restorations, 0);
+    assert_eq!(cluster.members[&2].restores, 0);
 }
 
 #[test]
@@ -461,7 +462,7 @@ fn decoded_snapshot_is_not_decoded_again() {
     let taken = cluster.at(3).step_snapshot(11, message, state);
     assert!(taken.is_ok(), "{taken:?}");
     cluster.work(3);
-    assert_eq!(cluster.members[&3].restorations, 1);
+    assert_eq!(cluster.members[&3].restores, 1);
     assert!(cluster.instances(3) > 25);
 }
 
@@ -469,7 +470,7 @@ fn decoded_snapshot_is_not_decoded_again() {
 fn unreadable_committed_entry_stops_the_replica() {
     let mut cluster = Cluster::new(1, 1_000, 100);
     cluster.elect(1);
-    let mark = ProposalId {
+    let proposal_id = ProposalId {
         incarnation: 101,
         sequence: 1,
         term: cluster.at(1).term(),
@@ -477,7 +478,7 @@ fn unreadable_committed_entry_stops_the_replica() {
     let newer = encode_command(&Command::SetClusterVersion(SUPPORTED + 1));
     cluster
         .at(1)
-        .propose(vec![(mark, newer)])
+        .propose(vec![(proposal_id, newer)])
         .expect("it leads");
     let member = cluster.members.get_mut(&1).expect("a member");
     let batch = member.replica.next_batch().expect("there is work");

@@ -45,16 +45,16 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// whether it requested any.
     fn request_reads(&mut self) -> bool {
         let can_read = self.replica.can_read();
-        let became_able = can_read && !self.could_read;
+        let became_readable = can_read && !self.could_read;
         self.could_read = can_read;
 
         let mut reads = Vec::new();
         if can_read && (!self.caught_up || self.was_stalled) {
-            reads.extend(self.reads.add_own());
+            reads.extend(self.reads.add_internal());
         }
         // The unanswered reads include the replica's own, so replacing the list loses nothing.
-        if became_able {
-            reads = self.reads.unanswered();
+        if became_readable {
+            reads = self.reads.unconfirmed();
         }
 
         for read in &reads {
@@ -95,7 +95,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if self.is_behind {
             self.catch_up();
         } else {
-            self.shown.send_replace(self.replica.registry().clone());
+            self.published.send_replace(self.replica.registry().clone());
             let listener = &mut self.parts.listener;
             if effects.restored {
                 listener.restored(self.replica.registry());
@@ -106,28 +106,28 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
 
         if effects.members_changed {
-            self.follow_new_members();
+            self.on_members_changed();
         }
 
         for (id, index) in effects.changed {
             self.proposals.complete_change(id, index);
         }
         let completions = effects
-            .decided
+            .applied_proposals
             .into_iter()
             .filter_map(|decision| self.proposals.complete(decision))
             .collect();
         self.parts.transport.complete(completions);
 
         // A snapshot may contain pending proposals without showing their results. They must fail as
-        // unknown before `refuse_outdated` tells their callers that they had no effect.
+        // unknown before `reject_outdated` tells their callers that they had no effect.
         if effects.restored {
             self.proposals.fail(
                 "the leader sent a snapshot, which does not contain the result of the change",
             );
         }
         let term = self.replica.registry().applied().term;
-        self.proposals.refuse_outdated(term);
+        self.proposals.reject_outdated(term);
 
         for (read, index) in effects.reads {
             self.reads.set_index(read, index);
@@ -139,8 +139,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    fn follow_new_members(&mut self) {
-        self.parts.transport.follow(self.replica.membership());
+    fn on_members_changed(&mut self) {
+        self.parts.transport.set_members(self.replica.membership());
 
         let members = self.replica.members();
         tracing::info!(
@@ -158,12 +158,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// Answers the reads whose index is applied. The replica's own read shows that it has caught
     /// up.
     fn complete_reads(&mut self) {
-        let own_read_done = self.reads.complete(self.replica.applied());
-        if own_read_done {
+        let internal_read_done = self.reads.complete(self.replica.applied());
+        if internal_read_done {
             self.was_stalled = false;
         }
 
-        let catches_up = own_read_done || self.replica.leads_up_to_date();
+        let catches_up = internal_read_done || self.replica.is_caught_up_leader();
         if catches_up && !self.caught_up {
             self.caught_up = true;
             tracing::info!(applied = self.replica.applied(), "caught up");
@@ -175,7 +175,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         // A follower may answer a sender that uses the id of a member with another disk. A leader
         // must send only to the members, so the transport is told to forget such senders.
         if status.role == Role::Leader {
-            self.parts.transport.follow(self.replica.membership());
+            self.parts.transport.set_members(self.replica.membership());
         }
         // Only a leader completes a change of members. The next leader may still commit a pending
         // one, so its callers are told that the result is unknown.

@@ -32,7 +32,7 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     /// Stores the result of a task. Ignores abandoned tasks.
-    pub(super) fn task_ended(&mut self, done: SnapshotTaskDone) {
+    pub(super) fn task_finished(&mut self, done: SnapshotTaskDone) {
         if self.running == Some(done.number) {
             self.running = None;
             self.done = Some(done);
@@ -106,7 +106,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     /// Continues with the result of a task.
-    pub(super) fn end_snapshot_task(&mut self) -> Result<(), FatalError> {
+    pub(super) fn finish_snapshot_task(&mut self) -> Result<(), FatalError> {
         let Some(done) = self.snapshots.done.take() else {
             return Ok(());
         };

@@ -16,13 +16,13 @@ use crate::raft::node::Replica;
 use crate::raft::ready::Save;
 use crate::raft::request::Input;
 use crate::raft::storage::error::StorageError;
-use crate::raft::storage::recovery::Saved;
+use crate::raft::storage::recovery::PersistedState;
 use crate::raft::traits::{ReplicaStorage, Transport};
 
 /// Ticks between two attempts to open the storage again, at first and at most: 0.5 s and 5 s. Each
 /// attempt reads the whole log.
-const REOPEN_FIRST_TICKS: u32 = 10;
-const REOPEN_MAX_TICKS: u32 = 100;
+const REOPEN_TICKS_MIN: u32 = 10;
+const REOPEN_TICKS_MAX: u32 = 100;
 
 /// The state while the disk fails.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) struct StorageFailure {
     /// The ticks until the next attempt to open the storage.
     ticks_to_wait: u32,
     /// The pause after the next attempt, in ticks. It doubles with each attempt.
-    next_wait: u32,
+    next_backoff: u32,
 }
 
 /// The last entry of a log. Ordered as Raft orders logs: by term, then by index.
@@ -50,7 +50,7 @@ pub(super) struct LogEnd {
 
 impl LogEnd {
     /// The end of a log that was read from disk.
-    pub(super) fn from_saved(restored: &Saved) -> Self {
+    pub(super) fn from_saved(restored: &PersistedState) -> Self {
         match restored.entries.last() {
             Some(last) => Self {
                 term: last.term,
@@ -100,7 +100,7 @@ impl From<StorageError> for ReopenError {
 
 impl StorageFailure {
     /// Notes the current leader. Nothing else in a message is useful without a disk.
-    fn note_leader(&mut self, message: &Message) {
+    fn observe_leader(&mut self, message: &Message) {
         let is_from_leader = matches!(
             message.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
@@ -123,8 +123,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
         // A leader hands over before it falls silent, so that its successor need not wait for an
         // election timeout.
-        if let Some(resignation) = self.replica.resignation() {
-            self.parts.transport.send(resignation);
+        if let Some(timeout_now) = self.replica.timeout_now() {
+            self.parts.transport.send(timeout_now);
         }
 
         let reason = self.describe_failure(error);
@@ -139,8 +139,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             leader_id: 0,
             term: self.replica.term(),
             ticks_without_leader: 0,
-            ticks_to_wait: REOPEN_FIRST_TICKS,
-            next_wait: REOPEN_FIRST_TICKS * 2,
+            ticks_to_wait: REOPEN_TICKS_MIN,
+            next_backoff: REOPEN_TICKS_MIN * 2,
         });
         self.report_role();
         Ok(())
@@ -165,13 +165,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         match input {
             Input::Step { messages, .. } => {
                 for message in &messages {
-                    halt.note_leader(message);
+                    halt.observe_leader(message);
                 }
             }
-            Input::Install { message, .. } => halt.note_leader(&message),
+            Input::Install { message, .. } => halt.observe_leader(&message),
             // Proposals are not forwarded to the leader. This replica applies no entries now, so it
             // would never learn their results.
-            Input::Propose(proposals) | Input::ProposeFirst(proposals) => {
+            Input::Propose(proposals) | Input::ProposePriority(proposals) => {
                 for (_, reply) in proposals {
                     let reason = halt.reason.clone();
                     let _ = reply.send(Err(ProposeError::Halted { reason }));
@@ -218,8 +218,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if halt.ticks_to_wait > 0 {
             return Ok(());
         }
-        halt.ticks_to_wait = halt.next_wait;
-        halt.next_wait = (halt.next_wait * 2).min(REOPEN_MAX_TICKS);
+        halt.ticks_to_wait = halt.next_backoff;
+        halt.next_backoff = (halt.next_backoff * 2).min(REOPEN_TICKS_MAX);
 
         match self.reopen() {
             Ok(replica) => {
@@ -249,8 +249,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
         // A replica that has lost a vote or acknowledged entries must not continue: it could vote
         // twice in a term, or help to elect a leader that lacks committed entries.
-        let Some(found) = saved.filter(|found| self.holds_what_was_durable(found)) else {
-            return Err(ReopenError::Fatal(FatalError::Forgotten {
+        let Some(found) = saved.filter(|found| self.has_durable_state(found)) else {
+            return Err(ReopenError::Fatal(FatalError::DurableStateLost {
                 term: self.durable_hard_state.term,
                 index: self.durable_end.index,
             }));
@@ -263,7 +263,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     /// Whether the disk still has the vote that this replica gave, and every entry that it
     /// acknowledged to a leader, applied or not.
-    fn holds_what_was_durable(&self, found: &Saved) -> bool {
+    fn has_durable_state(&self, found: &PersistedState) -> bool {
         let HardState { term, vote, .. } = self.durable_hard_state;
         let hard_state = &found.hard_state;
         // The failed write may have reached the disk. So a later term is accepted, and so is a vote
@@ -280,10 +280,10 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.is_behind = true;
         self.halted = None;
         self.could_read = false;
-        self.parts.transport.follow(self.replica.membership());
+        self.parts.transport.set_members(self.replica.membership());
 
         tracing::info!("the disk works again; this replica continues");
-        self.campaign_alone();
+        self.campaign_if_only_voter();
         self.catch_up();
         self.report_role();
     }
@@ -292,7 +292,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     pub(super) fn catch_up(&mut self) {
         if self.replica.applied() >= self.applied() {
             self.is_behind = false;
-            self.shown.send_replace(self.replica.registry().clone());
+            self.published.send_replace(self.replica.registry().clone());
             self.parts.listener.restored(self.replica.registry());
         }
     }

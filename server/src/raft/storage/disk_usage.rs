@@ -90,12 +90,12 @@ mod tests {
     async fn files_are_summed_up_and_missing_directory_is_empty() {
         let directory = tempfile::tempdir().expect("tempdir");
         let data = directory.path().join("data");
-        let gauge = DiskUsageMeter::new(data.clone());
-        assert_eq!(gauge.measure().await, DiskUsage::default());
+        let meter = DiskUsageMeter::new(data.clone());
+        assert_eq!(meter.measure().await, DiskUsage::default());
         fs::create_dir(&data).expect("creates");
         fs::write(data.join("one"), [7; 5_000]).expect("writes");
         fs::write(data.join("other"), [7; 100]).expect("writes");
-        let space = gauge.measure().await;
+        let space = meter.measure().await;
         assert_eq!(space.data_bytes, 5_100);
         assert_eq!(space.free_bytes.is_some(), cfg!(unix));
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::raft::storage::private_files::{close_to_others, create_directory, create_file};
+use crate::raft::storage::private_files::{create_directory, create_file, restrict_permissions};
 
 /// The file with the numbers of callers. It is no part of Raft's state.
 pub const CALLERS_FILE: &str = "callers";
@@ -103,9 +103,9 @@ impl Files for DataDir {
                 continue;
             }
             let file = File::open(self.path.join(&name))?;
-            forget_cached(&file);
+            drop_page_cache(&file);
             if !self.is_read_only
-                && let Err(error) = close_to_others(&file)
+                && let Err(error) = restrict_permissions(&file)
             {
                 tracing::warn!(name, %error, "other users may read this file of the data directory");
             }
@@ -163,7 +163,7 @@ impl WriteAt for File {
     }
 }
 
-fn forget_cached(file: &File) {
+fn drop_page_cache(file: &File) {
     #[cfg(target_os = "linux")]
     // This is only advice to the system. If the system refuses it, later reads return the cached
     // data.
@@ -173,14 +173,14 @@ fn forget_cached(file: &File) {
 }
 
 /// The suffix of incomplete files.
-const UNFINISHED: &str = ".new";
+const TEMP_SUFFIX: &str = ".new";
 
-pub(super) fn unfinished(name: &str) -> String {
-    format!("{name}{UNFINISHED}")
+pub(super) fn temp_name(name: &str) -> String {
+    format!("{name}{TEMP_SUFFIX}")
 }
 
-pub(super) fn is_unfinished(name: &str) -> bool {
-    name.ends_with(UNFINISHED)
+pub(super) fn is_temp_file(name: &str) -> bool {
+    name.ends_with(TEMP_SUFFIX)
 }
 
 pub(super) fn segment_name(number: u64) -> String {
@@ -202,6 +202,6 @@ pub(super) fn snapshot_index(name: &str) -> Option<u64> {
 
 /// Whether the storage wrote the file, complete or not.
 pub(super) fn is_segment_or_snapshot(name: &str) -> bool {
-    let name = name.strip_suffix(UNFINISHED).unwrap_or(name);
+    let name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(name);
     segment_number(name).is_some() || snapshot_index(name).is_some()
 }

@@ -17,18 +17,18 @@ pub(crate) fn create_file(path: &Path) -> io::Result<File> {
 /// Creates or replaces a file with mode 0600. After a crash it has either the old or the new
 /// content, and after this function has returned it has the new one.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let unfinished = path.with_extension("new");
+    let temp_name = path.with_extension("new");
     // An interrupted write may have left the temporary file, and `create_file` refuses an existing
     // one.
-    match fs::remove_file(&unfinished) {
+    match fs::remove_file(&temp_name) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
 
-    let mut file = create_file(&unfinished)?;
+    let mut file = create_file(&temp_name)?;
     file.write_all(content)?;
     file.sync_all()?;
-    fs::rename(unfinished, path)?;
+    fs::rename(temp_name, path)?;
     path.parent().map_or(Ok(()), sync_directory)
 }
 
@@ -49,7 +49,7 @@ pub(super) fn create_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Removes the permissions of other users from a file. A copied file may have some.
-pub(super) fn close_to_others(file: &File) -> io::Result<()> {
+pub(super) fn restrict_permissions(file: &File) -> io::Result<()> {
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt as _;

@@ -6,7 +6,7 @@ use prost::Message as _;
 use prost::encoding::message::encode;
 use raft::eraftpb::{Entry, HardState, SnapshotMetadata};
 
-use super::torn_records;
+use super::framing;
 
 /// The version of the format. Other versions are refused.
 pub(super) const FORMAT: u32 = 1;
@@ -76,7 +76,7 @@ impl SnapshotFile {
 
 /// The first record of a segment: all state except the entries.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Head {
+pub(super) struct SegmentHeader {
     #[prost(uint32, tag = "1")]
     pub(super) format: u32,
     /// The length of the segment's file.
@@ -100,7 +100,7 @@ pub(super) struct Head {
     pub(super) settle_ms: u64,
 }
 
-impl Head {
+impl SegmentHeader {
     pub(super) fn new(identity: Identity) -> Self {
         Self {
             format: FORMAT,
@@ -110,7 +110,7 @@ impl Head {
     }
 
     pub(super) fn to_record(&self) -> Vec<u8> {
-        [torn_records::begin(), self.encode_to_vec()].concat()
+        [framing::new_record(), self.encode_to_vec()].concat()
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) struct Batch {
 impl Batch {
     /// Encodes the record of a round without copying its entries.
     pub(super) fn record(hard_state: &HardState, entries: &[Entry]) -> Vec<u8> {
-        let mut record = torn_records::begin();
+        let mut record = framing::new_record();
         // The numbers are the tags of the fields of `Batch`.
         encode(1, hard_state, &mut record);
         for entry in entries {
@@ -146,6 +146,6 @@ impl Batch {
             is_end: true,
             ..Self::default()
         };
-        [torn_records::begin(), end.encode_to_vec()].concat()
+        [framing::new_record(), end.encode_to_vec()].concat()
     }
 }

@@ -10,13 +10,13 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 
 use super::error::StorageError;
 use super::files::{DataDir, Files, is_segment_or_snapshot, segment_name, segment_number};
+use super::framing;
 use super::snapshot_files::SnapshotFiles;
-use super::torn_records;
-use crate::raft::storage::records::{Batch, FORMAT, Head, Identity, LogPosition};
+use crate::raft::storage::records::{Batch, FORMAT, Identity, LogPosition, SegmentHeader};
 
 /// The state that a replica starts from.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Saved {
+pub struct PersistedState {
     /// Term, vote and a commit index. The true commit index may be higher.
     pub hard_state: HardState,
     /// The latest snapshot.
@@ -28,7 +28,7 @@ pub struct Saved {
 }
 
 /// Reads the data directory of a stopped replica. Writes nothing.
-pub fn read_stopped(directory: &Path) -> Result<(Identity, Option<Saved>), StorageError> {
+pub fn read_stopped(directory: &Path) -> Result<(Identity, Option<PersistedState>), StorageError> {
     let missing = || StorageError::Missing {
         path: directory.to_owned(),
     };
@@ -87,7 +87,7 @@ pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), Storage
 pub(super) fn load(
     path: &Path,
     files: &Arc<dyn Files>,
-) -> Result<Option<(Identity, Option<Saved>)>, StorageError> {
+) -> Result<Option<(Identity, Option<PersistedState>)>, StorageError> {
     let Some(log) = Log::read(path, files.as_ref())? else {
         return Ok(None);
     };
@@ -99,7 +99,7 @@ pub(super) fn load(
         path: path.to_owned(),
         files: Arc::clone(files),
     };
-    let saved = Saved {
+    let saved = PersistedState {
         hard_state: log.head.hard_state,
         snapshot: Snapshot {
             data: snapshots.read(file)?,
@@ -109,7 +109,7 @@ pub(super) fn load(
         entries: log.entries,
     };
 
-    match contradiction(&saved) {
+    match find_inconsistency(&saved) {
         None => Ok(Some((log.head.identity, Some(saved)))),
         Some(reason) => Err(StorageError::damaged(path, reason)),
     }
@@ -118,7 +118,7 @@ pub(super) fn load(
 /// A log that was read from disk.
 pub(super) struct Log {
     /// The head of the newest segment, updated by all records after it.
-    pub(super) head: Head,
+    pub(super) head: SegmentHeader,
     /// The segments that are still needed, oldest first.
     pub(super) segments: Vec<Segment>,
     /// All entries after the base.
@@ -136,7 +136,7 @@ pub(super) struct Segment {
 /// The decoded records of a segment.
 struct SegmentContents {
     number: u64,
-    head: Head,
+    head: SegmentHeader,
     batches: Vec<Batch>,
 }
 
@@ -200,7 +200,12 @@ impl Log {
 
     /// Adds the records of the next segment to the log. Returns the reason if they do not continue
     /// it.
-    fn replay(&mut self, number: u64, head: &Head, batches: Vec<Batch>) -> Result<(), String> {
+    fn replay(
+        &mut self,
+        number: u64,
+        head: &SegmentHeader,
+        batches: Vec<Batch>,
+    ) -> Result<(), String> {
         let log_end = self.head.log_end;
         if head.log_end != log_end {
             return Err(format!(
@@ -258,9 +263,9 @@ fn read_segment(
         StorageError::damaged(&path, reason)
     };
 
-    let first = torn_records::read(number, &segment, 0).map_err(|reason| damaged_at(0, &reason))?;
+    let first = framing::read(number, &segment, 0).map_err(|reason| damaged_at(0, &reason))?;
     let (payload, mut end) = first.ok_or_else(|| damaged_at(0, &"its first record is missing"))?;
-    let head = Head::decode(payload).map_err(|error| damaged_at(0, &error))?;
+    let head = SegmentHeader::decode(payload).map_err(|error| damaged_at(0, &error))?;
     if head.format != FORMAT {
         return Err(StorageError::Format {
             path,
@@ -280,7 +285,7 @@ fn read_segment(
     let mut batches = Vec::new();
     let mut last_record = 0;
     while let Some((payload, next)) =
-        torn_records::read(number, &segment, end).map_err(|reason| damaged_at(end, &reason))?
+        framing::read(number, &segment, end).map_err(|reason| damaged_at(end, &reason))?
     {
         batches.push(Batch::decode(payload).map_err(|error| damaged_at(end, &error))?);
         last_record = end;
@@ -303,7 +308,7 @@ fn read_segment(
 }
 
 /// Checks that valid records do not contradict each other. Raft would panic otherwise.
-fn contradiction(saved: &Saved) -> Option<String> {
+fn find_inconsistency(saved: &PersistedState) -> Option<String> {
     let metadata = saved.snapshot.metadata.clone().unwrap_or_default();
     let base = saved.base;
     let commit = saved.hard_state.commit;

@@ -11,23 +11,23 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, Snapshot};
 
 use super::files::{DataDir, Files, segment_name, segment_number};
-use super::records::{Batch, Head, Identity, LogPosition};
-use super::recovery::Saved;
+use super::framing;
+use super::records::{Batch, Identity, LogPosition, SegmentHeader};
+use super::recovery::PersistedState;
 use super::snapshot_files::SnapshotFiles;
-use super::torn_records;
 
 /// The readable part of a damaged data directory.
 #[derive(Debug)]
-pub struct Salvaged {
+pub struct SalvagedLog {
     pub identity: Identity,
     /// The snapshot, and the entries after it up to the first one that is damaged.
-    pub saved: Saved,
+    pub saved: PersistedState,
     /// Whether the damage is only in entries that the snapshot covers.
     pub is_complete: bool,
 }
 
 enum Record {
-    Head(Box<Head>),
+    SegmentHeader(Box<SegmentHeader>),
     Batch(Batch),
     /// Records may be missing here.
     Damage,
@@ -35,7 +35,7 @@ enum Record {
 
 /// Reads the snapshot and as many entries after it as possible. `None` if the snapshot cannot be
 /// read, or if the head of the newest segment, which names the snapshot, cannot be read.
-pub fn salvage(directory: &Path) -> Option<Salvaged> {
+pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
     files.lock().ok()?;
     let names = files.list().ok()?;
@@ -47,10 +47,10 @@ pub fn salvage(directory: &Path) -> Option<Salvaged> {
     let older = (numbers().min()?..newest).rev().take(names.len());
 
     let mut segments = vec![read_records(files.as_ref(), newest)];
-    let Some(Record::Head(head)) = segments[0].first() else {
+    let Some(Record::SegmentHeader(head)) = segments[0].first() else {
         return None;
     };
-    let head = Head::clone(head);
+    let head = SegmentHeader::clone(head);
     // An end record in the newest file shows that a later segment is missing.
     if matches!(segments[0].last(), Some(Record::Batch(last)) if last.is_end) {
         segments[0].push(Record::Damage);
@@ -83,10 +83,10 @@ pub fn salvage(directory: &Path) -> Option<Salvaged> {
     let path = directory.to_owned();
     let data = SnapshotFiles { path, files }.read(&file).ok()?;
     let metadata = Some(file.metadata);
-    Some(Salvaged {
+    Some(SalvagedLog {
         identity: head.identity,
         is_complete: log.is_complete,
-        saved: Saved {
+        saved: PersistedState {
             hard_state,
             snapshot: Snapshot { data, metadata },
             base,
@@ -118,13 +118,13 @@ impl Replay {
             Record::Damage => self.is_complete = false,
             // All entries before this segment are in the snapshot or were replaced, so earlier
             // damage does not matter.
-            Record::Head(head) if head.log_end.index <= self.base.index => {
+            Record::SegmentHeader(head) if head.log_end.index <= self.base.index => {
                 self.entries.clear();
                 self.is_complete = true;
             }
             // Two Raft logs with the same last index and term are equal. So if a segment continues
             // exactly where the replayed entries end, earlier damage has cost no entry.
-            Record::Head(head) => self.is_complete = head.log_end == self.end(),
+            Record::SegmentHeader(head) => self.is_complete = head.log_end == self.end(),
             Record::Batch(batch) => self.add_entries(batch.entries),
         }
     }
@@ -160,10 +160,11 @@ fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
     let mut records = Vec::new();
     let mut next = Some(0);
     while let Some(offset) = next {
-        next = match torn_records::read(number, &segment, offset) {
+        next = match framing::read(number, &segment, offset) {
             Ok(Some((payload, end))) => {
                 let record = match offset {
-                    0 => Head::decode(payload).map(|head| Record::Head(Box::new(head))),
+                    0 => SegmentHeader::decode(payload)
+                        .map(|head| Record::SegmentHeader(Box::new(head))),
                     _ => Batch::decode(payload).map(Record::Batch),
                 };
                 records.push(record.unwrap_or(Record::Damage));
@@ -172,17 +173,17 @@ fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
             Ok(None) => None,
             Err(_) => {
                 records.push(Record::Damage);
-                torn_records::next_header(number, &segment, offset)
+                framing::next_header(number, &segment, offset)
             }
         };
     }
 
-    let is_cut = match records.first() {
-        Some(Record::Head(head)) => head.segment_bytes != segment.len() as u64,
+    let is_truncated = match records.first() {
+        Some(Record::SegmentHeader(head)) => head.segment_bytes != segment.len() as u64,
         Some(_) => false,
         None => true,
     };
-    if is_cut {
+    if is_truncated {
         records.push(Record::Damage);
     }
     records

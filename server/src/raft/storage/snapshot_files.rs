@@ -9,12 +9,12 @@ use raft::eraftpb::{Snapshot, SnapshotMetadata};
 use trimtab_proto::Checksum;
 
 use super::error::StorageError;
-use super::files::{Files, snapshot_name, unfinished};
+use super::files::{Files, snapshot_name, temp_name};
 use crate::raft::storage::records::SnapshotFile;
 
 /// The most bytes written between two syncs. The log is on the same disk, and its syncs wait
 /// for this one.
-const PIECE_BYTES: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone)]
 pub struct SnapshotFiles {
@@ -47,7 +47,7 @@ impl SnapshotFiles {
         if written.is_err() {
             // The disk may be full, and the next snapshot has another name, so it would not replace
             // this file.
-            let _ = self.files.remove(&unfinished(&name));
+            let _ = self.files.remove(&temp_name(&name));
         }
         written.map_err(StorageError::io("write", &self.path.join(&name)))?;
 
@@ -59,24 +59,24 @@ impl SnapshotFiles {
     }
 
     fn write_file(&self, name: &str, parts: impl Iterator<Item: AsRef<[u8]>>) -> io::Result<()> {
-        let new = unfinished(name);
+        let new = temp_name(name);
         let mut file = self.files.create(&new)?;
 
         let mut offset = 0;
-        let mut piece = Vec::with_capacity(PIECE_BYTES);
+        let mut buffer = Vec::with_capacity(WRITE_BUFFER_BYTES);
         for part in parts {
-            for bytes in part.as_ref().chunks(PIECE_BYTES) {
-                if piece.len() + bytes.len() > PIECE_BYTES {
-                    file.write_at(offset, &piece)?;
+            for bytes in part.as_ref().chunks(WRITE_BUFFER_BYTES) {
+                if buffer.len() + bytes.len() > WRITE_BUFFER_BYTES {
+                    file.write_at(offset, &buffer)?;
                     file.sync()?;
-                    offset += piece.len();
-                    piece.clear();
+                    offset += buffer.len();
+                    buffer.clear();
                 }
-                piece.extend_from_slice(bytes);
+                buffer.extend_from_slice(bytes);
             }
         }
 
-        file.write_at(offset, &piece)?;
+        file.write_at(offset, &buffer)?;
         file.sync()?;
 
         self.files.rename(&new, name)?;

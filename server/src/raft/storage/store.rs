@@ -10,14 +10,14 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 
 use super::error::StorageError;
 use super::files::{
-    DataDir, Files, WriteAt, is_segment_or_snapshot, is_unfinished, segment_name, segment_number,
-    snapshot_index, snapshot_name, unfinished,
+    DataDir, Files, WriteAt, is_segment_or_snapshot, is_temp_file, segment_name, segment_number,
+    snapshot_index, snapshot_name, temp_name,
 };
-use super::recovery::{self, Log, Saved, Segment, check_unused};
+use super::framing::{self, SECTOR_BYTES, UNUSED};
+use super::recovery::{self, Log, PersistedState, Segment, check_unused};
 use super::snapshot_files::SnapshotFiles;
 use super::sync_times::SyncTimes;
-use super::torn_records::{self, SECTOR_BYTES, UNUSED};
-use crate::raft::storage::records::{Batch, Head, Identity, LogPosition, SnapshotFile};
+use crate::raft::storage::records::{Batch, Identity, LogPosition, SegmentHeader, SnapshotFile};
 
 /// The length of a segment, unless one record needs more. A new segment is written completely,
 /// which delays one round by some milliseconds. Then the sync of a record writes only the record.
@@ -44,11 +44,11 @@ pub struct Storage {
     files: Arc<dyn Files>,
     segment_bytes: usize,
     /// The first record of the next segment.
-    head: Head,
+    head: SegmentHeader,
     /// The segments that are still needed, oldest first.
     segments: Vec<Segment>,
     /// The newest segment. `None` after an error.
-    newest: Option<Newest>,
+    newest: Option<ActiveSegment>,
     /// The length of the last record that was passed to a write. A new segment has room for a
     /// record of this length, even if it is created without one.
     record_bytes: usize,
@@ -57,7 +57,7 @@ pub struct Storage {
 
 /// The segment to which records are appended.
 #[derive(Debug)]
-struct Newest {
+struct ActiveSegment {
     file: Box<dyn WriteAt>,
     number: u64,
     /// The offset of the next record.
@@ -95,11 +95,11 @@ impl Storage {
             Some(log) => storage.resume(log)?,
             None => {
                 check_unused(path, storage.files.as_ref())?;
-                storage.begin_segment(None)?;
+                storage.start_segment(None)?;
             }
         }
 
-        storage.remove_unfinished().map_err(opening())?;
+        storage.remove_temp_files().map_err(opening())?;
         Ok(storage)
     }
 
@@ -113,7 +113,7 @@ impl Storage {
             path: path.to_owned(),
             files,
             segment_bytes,
-            head: Head::new(identity),
+            head: SegmentHeader::new(identity),
             segments: Vec::new(),
             newest: None,
             record_bytes: 0,
@@ -123,8 +123,8 @@ impl Storage {
 
     /// Creates the data directory of a replica that starts with `snapshot`. No replica starts there
     /// before all of it is on disk. `settle` is the delay of the first start: see
-    /// [`Storage::settles_for`].
-    pub fn make(
+    /// [`Storage::settle_time`].
+    pub fn create(
         directory: &Path,
         identity: Identity,
         snapshot: &Snapshot,
@@ -137,17 +137,17 @@ impl Storage {
         storage.head.settle_ms = u64::try_from(settle.as_millis()).unwrap_or(u64::MAX);
 
         // The state is loaded to check that the disk returns what was written.
-        let made = storage
-            .found(identity.cluster_id, snapshot, hard_state)
+        let result = storage
+            .bootstrap(identity.cluster_id, snapshot, hard_state)
             .and_then(|()| storage.load());
-        if made.is_err() {
+        if result.is_err() {
             let names = storage.files.list().unwrap_or_default();
             for name in names.iter().filter(|name| is_segment_or_snapshot(name)) {
                 // A failed removal is ignored, so that the caller gets the original error.
                 let _ = storage.files.remove(name);
             }
         }
-        made.map(|_| ())
+        result.map(|_| ())
     }
 
     pub fn identity(&self) -> Identity {
@@ -159,8 +159,8 @@ impl Storage {
     }
 
     /// How long the replica must wait before it serves its registry. Set for the first start after
-    /// [`Storage::make`], as long as the log is empty.
-    pub fn settles_for(&self) -> Option<Duration> {
+    /// [`Storage::create`], as long as the log is empty.
+    pub fn settle_time(&self) -> Option<Duration> {
         let is_new = self.head.settle_ms > 0 && self.head.log_end == self.head.base;
         is_new.then(|| Duration::from_millis(self.head.settle_ms))
     }
@@ -170,7 +170,7 @@ impl Storage {
     /// # Errors
     ///
     /// When anything cannot be read, is damaged or inconsistent. Nothing is skipped.
-    pub fn load(&self) -> Result<Option<Saved>, StorageError> {
+    pub fn load(&self) -> Result<Option<PersistedState>, StorageError> {
         let found = recovery::load(&self.path, &self.files)?;
         Ok(found.and_then(|(_, saved)| saved))
     }
@@ -216,7 +216,7 @@ impl Storage {
         self.resume(log)?;
         // A new segment proves that the disk has room. A full disk may still take records in the
         // old segment, and the replica would fail again as soon as it needs the next file.
-        self.begin_segment(None)
+        self.start_segment(None)
     }
 
     /// Checks that the files needed for a restart still have their names. Writes to a deleted file
@@ -256,14 +256,14 @@ impl Storage {
         // The last record may be only in the system's cache, so it is written and synced again
         // before the replica relies on it. Parts of a torn record may follow it. They are
         // overwritten with the marker, because behind a later record they would look like damage.
-        let begin = log.tail.last_record;
+        let start = log.tail.last_record;
         let end = log.tail.end;
-        let mut rest = log.tail.segment[begin..].to_vec();
-        rest[end - begin..].fill(UNUSED);
+        let mut rest = log.tail.segment[start..].to_vec();
+        rest[end - start..].fill(UNUSED);
 
         let open = || -> io::Result<_> {
             let mut file = self.files.open(&name)?;
-            file.write_at(begin, &rest)?;
+            file.write_at(start, &rest)?;
             file.sync()?;
             self.files.sync()?;
             Ok(file)
@@ -272,7 +272,7 @@ impl Storage {
 
         self.head = log.head;
         self.segments = log.segments;
-        self.newest = Some(Newest { file, number, end });
+        self.newest = Some(ActiveSegment { file, number, end });
         Ok(())
     }
 
@@ -281,7 +281,7 @@ impl Storage {
     /// # Errors
     ///
     /// When a write fails. Then nothing is changed.
-    pub fn found(
+    pub fn bootstrap(
         &mut self,
         cluster_id: u64,
         snapshot: &Snapshot,
@@ -333,7 +333,7 @@ impl Storage {
         if round.installed.is_none() && self.has_room() {
             self.append(record)?
         } else {
-            self.begin_segment(Some(record))?
+            self.start_segment(Some(record))?
         }
 
         self.head.hard_state = *round.hard_state;
@@ -357,15 +357,15 @@ impl Storage {
     fn append(&mut self, record: Vec<u8>) -> Result<(), StorageError> {
         // The segment is taken out and put back only after the sync. So an error leaves `None`, and
         // nothing more is written through this file handle.
-        let mut newest = self.newest.take().ok_or_else(|| self.failed_before())?;
-        let record = torn_records::seal(newest.number, newest.end, record);
+        let mut newest = self.newest.take().ok_or_else(|| self.poisoned_error())?;
+        let record = framing::seal(newest.number, newest.end, record);
 
-        let began = Instant::now();
+        let started = Instant::now();
         let written = newest
             .file
             .write_at(newest.end, &record)
             .and_then(|()| newest.file.sync());
-        self.sync_times.record(Instant::now(), began.elapsed());
+        self.sync_times.record(Instant::now(), started.elapsed());
         let path = || self.path.join(segment_name(newest.number));
         written.map_err(|error| StorageError::io("write", &path())(error))?;
 
@@ -374,7 +374,7 @@ impl Storage {
         Ok(())
     }
 
-    fn failed_before(&self) -> StorageError {
+    fn poisoned_error(&self) -> StorageError {
         let reason = io::Error::other("an earlier write failed");
         StorageError::io("write", &self.path)(reason)
     }
@@ -405,28 +405,28 @@ impl Storage {
         self.head.snapshot = Some(snapshot);
         self.head.base = base;
         self.head.hard_state = *hard_state;
-        self.begin_segment(None)
+        self.start_segment(None)
     }
 
     /// Creates a segment with the current head, and with the record `round`, if there is one. Both
     /// count as soon as the file has its final name.
-    fn begin_segment(&mut self, round: Option<Vec<u8>>) -> Result<(), StorageError> {
+    fn start_segment(&mut self, round: Option<Vec<u8>>) -> Result<(), StorageError> {
         if self.newest.is_none() && !self.segments.is_empty() {
-            return Err(self.failed_before());
+            return Err(self.poisoned_error());
         }
         // A missing file is reported first. Otherwise the log would continue in a directory from
         // which the replica cannot start again.
         self.check_files()?;
 
         let number = self.segments.last().map_or(1, |newest| newest.number + 1);
-        self.try_begin_segment(number, round)
+        self.try_start_segment(number, round)
             .map_err(StorageError::io(
                 "write",
                 &self.path.join(segment_name(number)),
             ))
     }
 
-    fn try_begin_segment(&mut self, number: u64, round: Option<Vec<u8>>) -> io::Result<()> {
+    fn try_start_segment(&mut self, number: u64, round: Option<Vec<u8>>) -> io::Result<()> {
         // As in `append`, an error below leaves `None`, so that nothing more is written.
         let previous = self.newest.take();
 
@@ -439,9 +439,9 @@ impl Storage {
         self.head.segment_bytes = length as u64;
 
         let mut content = Vec::with_capacity(length);
-        content.extend(torn_records::seal(number, 0, self.head.to_record()));
+        content.extend(framing::seal(number, 0, self.head.to_record()));
         if let Some(round) = round {
-            content.extend(torn_records::seal(number, content.len(), round));
+            content.extend(framing::seal(number, content.len(), round));
         }
         let end = content.len();
         content.resize(length, UNUSED);
@@ -449,7 +449,7 @@ impl Storage {
         // The file gets its name only after its content is durable. So after a crash the new
         // segment exists completely or not at all.
         let name = segment_name(number);
-        let new = unfinished(&name);
+        let new = temp_name(&name);
         let mut file = self.files.create(&new)?;
         file.write_at(0, &content)?;
         file.sync()?;
@@ -459,7 +459,7 @@ impl Storage {
         if let Some(mut previous) = previous {
             // The end record shows that a copy of the directory lacks the newest segment. A restart
             // finds that segment by its name, so the record needs no sync.
-            let record = torn_records::seal(previous.number, previous.end, Batch::end_record());
+            let record = framing::seal(previous.number, previous.end, Batch::end_record());
             previous.file.write_at(previous.end, &record)?;
         }
 
@@ -470,7 +470,7 @@ impl Storage {
         // The delay after a restore belongs only in the head of the first segment.
         self.head.settle_ms = 0;
         self.remove_old()?;
-        self.newest = Some(Newest { file, number, end });
+        self.newest = Some(ActiveSegment { file, number, end });
         Ok(())
     }
 
@@ -497,9 +497,9 @@ impl Storage {
         Ok(())
     }
 
-    fn remove_unfinished(&self) -> io::Result<()> {
+    fn remove_temp_files(&self) -> io::Result<()> {
         for name in self.files.list()? {
-            if is_unfinished(&name) && is_segment_or_snapshot(&name) {
+            if is_temp_file(&name) && is_segment_or_snapshot(&name) {
                 self.files.remove(&name)?;
             }
         }

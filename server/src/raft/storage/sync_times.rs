@@ -9,7 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use crate::latency_histogram;
 
 /// A leader whose sync takes this long can lose its leadership.
-const SLOW: Duration = Duration::from_millis(500);
+const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// A disk is slow after this number of slow syncs within [`WINDOW`]. One can be a pause of the
 /// process.
@@ -27,7 +27,7 @@ pub(crate) struct SyncTimes {
 #[derive(Debug)]
 struct SlowSync {
     ended_at: Instant,
-    took: Duration,
+    duration: Duration,
 }
 
 impl SyncTimes {
@@ -38,13 +38,13 @@ impl SyncTimes {
         }
     }
 
-    pub(super) fn record(&self, now: Instant, took: Duration) {
-        self.histogram.observe(took.as_secs_f64());
-        if took >= SLOW {
+    pub(super) fn record(&self, now: Instant, duration: Duration) {
+        self.histogram.observe(duration.as_secs_f64());
+        if duration >= SLOW_THRESHOLD {
             let mut slow = self.slow.lock();
             slow.push_front(SlowSync {
                 ended_at: now,
-                took,
+                duration,
             });
             slow.truncate(SLOW_SYNCS);
         }
@@ -62,7 +62,7 @@ impl SyncTimes {
         if now.saturating_duration_since(oldest.ended_at) >= WINDOW {
             return None;
         }
-        slow.iter().map(|sync| sync.took).max()
+        slow.iter().map(|sync| sync.duration).max()
     }
 }
 
@@ -73,11 +73,16 @@ mod tests {
     #[test]
     fn disk_is_slow_for_a_minute_after_three_slow_syncs() {
         let (times, now) = (SyncTimes::new(), Instant::now());
-        for took in [SLOW, SLOW / 2, 4 * SLOW, SLOW] {
+        for duration in [
+            SLOW_THRESHOLD,
+            SLOW_THRESHOLD / 2,
+            4 * SLOW_THRESHOLD,
+            SLOW_THRESHOLD,
+        ] {
             assert_eq!(times.slowness(now), None);
-            times.record(now, took);
+            times.record(now, duration);
         }
-        assert_eq!(times.slowness(now), Some(4 * SLOW));
+        assert_eq!(times.slowness(now), Some(4 * SLOW_THRESHOLD));
         assert_eq!(times.slowness(now + WINDOW), None);
     }
 }

@@ -33,14 +33,14 @@ struct Image {
     fails_after: Option<u64>,
     is_failing: bool,
     /// Whether a failure of the disk stands for a killed process.
-    is_doomed: bool,
+    is_losing_power: bool,
     bytes_max: Option<usize>,
     syncs: u64,
 }
 
 #[derive(Debug, Default)]
 struct Content {
-    seen: Vec<u8>,
+    cached: Vec<u8>,
     synced: Vec<u8>,
     unsynced: Vec<(usize, Vec<u8>)>,
 }
@@ -67,7 +67,7 @@ impl Disk {
     pub(crate) fn attach(&self) -> Arc<dyn Files> {
         let mut image = self.image();
         image.process += 1;
-        Arc::new(Attached {
+        Arc::new(MountedDisk {
             disk: self.clone(),
             process: image.process,
         })
@@ -92,10 +92,10 @@ impl Disk {
                     }
                 }
             }
-            content.seen = content.synced.clone();
+            content.cached = content.synced.clone();
         }
         image.names = image.synced_names.clone();
-        image.forget_unnamed();
+        image.drop_unlinked();
     }
 
     /// Makes the disk fail after this number of operations, until it is repaired.
@@ -104,29 +104,29 @@ impl Disk {
     }
 
     /// Kills the process after this number of disk operations.
-    pub(crate) fn doom_after(&self, operations: u64) {
+    pub(crate) fn lose_power_after(&self, operations: u64) {
         let mut image = self.image();
         image.fails_after = Some(operations);
-        image.is_doomed = true;
+        image.is_losing_power = true;
     }
 
     /// Whether a failure means that the process was killed.
-    pub(crate) fn is_doomed(&self) -> bool {
-        self.image().is_doomed
+    pub(crate) fn is_losing_power(&self) -> bool {
+        self.image().is_losing_power
     }
 
     /// Limits the free space to this number of bytes.
-    pub(crate) fn leave_room(&self, bytes: usize) {
+    pub(crate) fn set_free_space(&self, bytes: usize) {
         let mut image = self.image();
         image.bytes_max = Some(image.used_bytes() + bytes);
     }
 
     /// Ends all failures, and the limit of the free space.
-    pub(crate) fn repair(&self) {
+    pub(crate) fn heal(&self) {
         let mut image = self.image();
         image.fails_after = None;
         image.is_failing = false;
-        image.is_doomed = false;
+        image.is_losing_power = false;
         image.bytes_max = None;
     }
 
@@ -138,7 +138,7 @@ impl Disk {
     /// All files as a reader sees them.
     pub(crate) fn files(&self) -> BTreeMap<String, Vec<u8>> {
         let image = self.image();
-        let file = |(name, id): (&String, &u64)| (name.clone(), image.contents[id].seen.clone());
+        let file = |(name, id): (&String, &u64)| (name.clone(), image.contents[id].cached.clone());
         image.names.iter().map(file).collect()
     }
 
@@ -152,7 +152,7 @@ impl Disk {
             image.last_id += 1;
             let content = Content {
                 synced: bytes.clone(),
-                seen: bytes,
+                cached: bytes,
                 unsynced: Vec::new(),
             };
             image.contents.insert(image.last_id, content);
@@ -169,7 +169,7 @@ impl Disk {
 impl Image {
     fn used_bytes(&self) -> usize {
         let contents = self.names.values().map(|id| &self.contents[id]);
-        contents.map(|content| content.seen.len()).sum()
+        contents.map(|content| content.cached.len()).sum()
     }
 
     fn change(&mut self, removed: Option<&str>, added: Option<(&str, u64)>) {
@@ -181,7 +181,7 @@ impl Image {
         self.changes.push(change);
     }
 
-    fn forget_unnamed(&mut self) {
+    fn drop_unlinked(&mut self) {
         let (names, synced) = (&self.names, &self.synced_names);
         let mut named = names.values().chain(synced.values());
         let named: std::collections::BTreeSet<u64> = named.by_ref().copied().collect();
@@ -190,12 +190,12 @@ impl Image {
 }
 
 #[derive(Debug)]
-struct Attached {
+struct MountedDisk {
     disk: Disk,
     process: u64,
 }
 
-impl Attached {
+impl MountedDisk {
     fn image(&self) -> io::Result<MutexGuard<'_, Image>> {
         let image = self.disk.image();
         if image.process != self.process {
@@ -228,7 +228,7 @@ impl Attached {
     }
 }
 
-impl Files for Attached {
+impl Files for MountedDisk {
     fn lock(&self) -> io::Result<()> {
         self.image().map(|_| ())
     }
@@ -240,7 +240,7 @@ impl Files for Attached {
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {
         let image = self.image()?;
         let id = image.names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(image.contents[id].seen.clone())
+        Ok(image.contents[id].cached.clone())
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn WriteAt>> {
@@ -277,14 +277,14 @@ impl Files for Attached {
         for change in std::mem::take(&mut image.changes) {
             change.apply(&mut image.synced_names);
         }
-        image.forget_unnamed();
+        image.drop_unlinked();
         Ok(())
     }
 }
 
 #[derive(Debug)]
 struct OpenFile {
-    attached: Attached,
+    attached: MountedDisk,
     id: u64,
 }
 
@@ -295,11 +295,11 @@ impl WriteAt for OpenFile {
         let Some(content) = image.contents.get_mut(&self.id) else {
             return Ok(());
         };
-        let grows_by = (offset + bytes.len()).saturating_sub(content.seen.len());
+        let grows_by = (offset + bytes.len()).saturating_sub(content.cached.len());
         if grows_by > 0 && image.bytes_max.is_some_and(|max| used + grows_by > max) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        put(&mut content.seen, offset, bytes);
+        put(&mut content.cached, offset, bytes);
         content.unsynced.push((offset, bytes.to_vec()));
         Ok(())
     }
@@ -312,7 +312,7 @@ impl WriteAt for OpenFile {
                 // As on Linux: the data of a failed sync stays in the system's cache and looks
                 // written, but no later sync writes it.
                 if let Ok(mut image) = self.attached.image()
-                    && !image.is_doomed
+                    && !image.is_losing_power
                     && let Some(content) = image.contents.get_mut(&id)
                 {
                     content.unsynced.clear();

@@ -5,8 +5,8 @@ use std::path::Path;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 
 use super::error::StorageError;
-use super::files::unfinished;
-use super::recovery::{Saved, read_stopped};
+use super::files::temp_name;
+use super::recovery::{PersistedState, read_stopped};
 use super::store::{Round, Storage};
 use super::testing::Disk;
 use crate::raft::storage::records::{Identity, LogPosition};
@@ -14,7 +14,7 @@ use crate::raft::storage::records::{Identity, LogPosition};
 mod damage;
 mod model;
 
-const ME: Identity = Identity {
+const IDENTITY: Identity = Identity {
     replica_id: 1,
     disk_id: 8,
     cluster_id: 0,
@@ -66,8 +66,8 @@ fn append(storage: &mut Storage, entries: &[Entry], state: HardState) -> Result<
 
 /// The expected state of a replica that was founded at index 1 and received the entries 2 to 9 of
 /// term 2.
-fn expected() -> Saved {
-    Saved {
+fn expected() -> PersistedState {
+    PersistedState {
         hard_state: hard_state(2, 5),
         snapshot: snapshot(1, 1, 10),
         base: LogPosition { index: 1, term: 1 },
@@ -75,10 +75,10 @@ fn expected() -> Saved {
     }
 }
 
-fn begun(mut storage: Storage) -> Storage {
+fn populate(mut storage: Storage) -> Storage {
     assert_eq!(storage.load().expect("loads"), None);
-    let founded = storage.found(7, &snapshot(1, 1, 10), &hard_state(1, 1));
-    founded.expect("founds");
+    let bootstrapped = storage.bootstrap(7, &snapshot(1, 1, 10), &hard_state(1, 1));
+    bootstrapped.expect("founds");
     for index in 2..=9 {
         let appended = append(&mut storage, &entries(index..=index, 2), hard_state(2, 5));
         appended.expect("appends");
@@ -86,22 +86,22 @@ fn begun(mut storage: Storage) -> Storage {
     storage
 }
 
-fn founded(directory: &Path) -> Storage {
-    begun(Storage::open(directory, ME).expect("opens"))
+fn bootstrapped(directory: &Path) -> Storage {
+    populate(Storage::open(directory, IDENTITY).expect("opens"))
 }
 
 fn open_on(disk: &Disk) -> Result<Storage, StorageError> {
-    Storage::open_on(Path::new("a disk"), disk.attach(), SEGMENT_BYTES, ME)
+    Storage::open_on(Path::new("a disk"), disk.attach(), SEGMENT_BYTES, IDENTITY)
 }
 
-fn loaded(storage: &Storage) -> Saved {
+fn loaded(storage: &Storage) -> PersistedState {
     storage.load().expect("loads").expect("was founded")
 }
 
 #[test]
 fn killed_replica_has_all_saved_entries_after_a_restart() {
     let directory = tempfile::tempdir().expect("tempdir");
-    let running = founded(directory.path());
+    let running = bootstrapped(directory.path());
     // The copied files are as a killed process leaves them: never closed.
     let copy = tempfile::tempdir().expect("tempdir");
     for file in std::fs::read_dir(directory.path()).expect("reads") {
@@ -111,7 +111,7 @@ fn killed_replica_has_all_saved_entries_after_a_restart() {
     drop(running);
     let (identity, saved) = read_stopped(copy.path()).expect("reads");
     assert_eq!((identity.cluster_id, saved), (7, Some(expected())));
-    let mut storage = Storage::open(copy.path(), ME).expect("opens");
+    let mut storage = Storage::open(copy.path(), IDENTITY).expect("opens");
     assert_eq!(loaded(&storage), expected());
     append(&mut storage, &entries(10..=10, 3), hard_state(3, 9)).expect("goes on");
 }
@@ -119,25 +119,25 @@ fn killed_replica_has_all_saved_entries_after_a_restart() {
 #[test]
 fn directory_is_used_by_one_replica_alone() {
     let directory = tempfile::tempdir().expect("tempdir");
-    let first = founded(directory.path());
-    let second = Storage::open(directory.path(), ME).expect_err("is in use");
+    let first = bootstrapped(directory.path());
+    let second = Storage::open(directory.path(), IDENTITY).expect_err("is in use");
     assert!(matches!(second, StorageError::InUse { .. }), "{second}");
-    let looked = read_stopped(directory.path()).expect_err("is in use");
-    assert!(matches!(looked, StorageError::InUse { .. }), "{looked}");
+    let error = read_stopped(directory.path()).expect_err("is in use");
+    assert!(matches!(error, StorageError::InUse { .. }), "{error}");
     drop(first);
     let other = Identity {
         replica_id: 2,
-        ..ME
+        ..IDENTITY
     };
-    let refused = Storage::open(directory.path(), other).expect_err("is another's");
-    let refused = refused.to_string();
+    let rejected = Storage::open(directory.path(), other).expect_err("is another's");
+    let rejected = rejected.to_string();
     assert!(
-        refused.contains("belongs to replica 1 of cluster 0000000000000007, not to replica 2"),
-        "{refused}"
+        rejected.contains("belongs to replica 1 of cluster 0000000000000007, not to replica 2"),
+        "{rejected}"
     );
     let elsewhere = Identity {
         cluster_id: 8,
-        ..ME
+        ..IDENTITY
     };
     let storage = Storage::open(directory.path(), elsewhere).expect("the same replica");
     assert_eq!(storage.identity().cluster_id, 7);
@@ -146,9 +146,9 @@ fn directory_is_used_by_one_replica_alone() {
 #[test]
 fn gap_is_refused_and_changes_nothing() {
     let disk = Disk::default();
-    let mut storage = begun(open_on(&disk).expect("opens"));
-    let refused = append(&mut storage, &entries(11..=12, 3), hard_state(3, 5));
-    assert!(matches!(refused, Err(StorageError::Inconsistent { .. })));
+    let mut storage = populate(open_on(&disk).expect("opens"));
+    let rejected = append(&mut storage, &entries(11..=12, 3), hard_state(3, 5));
+    assert!(matches!(rejected, Err(StorageError::Inconsistent { .. })));
     append(&mut storage, &[], hard_state(2, 5)).expect("goes on");
     assert_eq!(loaded(&storage), expected());
 }
@@ -156,9 +156,9 @@ fn gap_is_refused_and_changes_nothing() {
 #[test]
 fn incomplete_first_segment_is_created_again() {
     let directory = tempfile::tempdir().expect("tempdir");
-    let left = directory.path().join(unfinished("00000001.wal"));
+    let left = directory.path().join(temp_name("00000001.wal"));
     std::fs::write(&left, [0; 700]).expect("writes");
-    let storage = Storage::open(directory.path(), ME).expect("starts");
+    let storage = Storage::open(directory.path(), IDENTITY).expect("starts");
     assert_eq!(storage.load().expect("loads"), None);
     assert!(!left.exists());
 }
@@ -166,18 +166,18 @@ fn incomplete_first_segment_is_created_again() {
 #[test]
 fn after_failed_write_nothing_is_written_until_disk_is_opened_anew() {
     let disk = Disk::default();
-    let mut storage = begun(open_on(&disk).expect("opens"));
+    let mut storage = populate(open_on(&disk).expect("opens"));
     disk.fail_after(0);
     let error = append(&mut storage, &entries(10..=10, 2), hard_state(2, 9)).expect_err("fails");
-    let words = error.to_string();
+    let message = error.to_string();
     assert!(
-        words.contains("a disk/00000003.wal: input/output error"),
-        "{words}"
+        message.contains("a disk/00000003.wal: input/output error"),
+        "{message}"
     );
     assert!(error.is_transient());
     let error = storage.reopen().expect_err("is still broken");
     assert!(error.is_transient(), "{error}");
-    disk.repair();
+    disk.heal();
     let error =
         append(&mut storage, &entries(10..=10, 2), hard_state(2, 9)).expect_err("is closed");
     assert!(error.is_transient(), "{error}");
@@ -193,14 +193,17 @@ fn disk_that_comes_back_must_be_the_same() {
         directory.path().join("data"),
         directory.path().join("aside"),
     );
-    let mut storage = founded(&data);
+    let mut storage = bootstrapped(&data);
     std::fs::rename(&data, &aside).expect("renames");
     // The directory is missing, and then empty, as without its mount.
     assert!(storage.reopen().expect_err("is not there").is_transient());
     std::fs::create_dir(&data).expect("creates");
     assert!(storage.reopen().expect_err("is empty").is_transient());
     let (other, elsewhere) = (
-        Identity { disk_id: 9, ..ME },
+        Identity {
+            disk_id: 9,
+            ..IDENTITY
+        },
         directory.path().join("other"),
     );
     drop(Storage::open(&elsewhere, other).expect("is made"));
@@ -218,8 +221,8 @@ fn disk_that_comes_back_must_be_the_same() {
 #[test]
 fn full_disk_loses_nothing_and_goes_on_when_there_is_room_for_what_failed() {
     let disk = Disk::default();
-    let mut storage = begun(open_on(&disk).expect("opens"));
-    disk.leave_room(0);
+    let mut storage = populate(open_on(&disk).expect("opens"));
+    disk.set_free_space(0);
     let large = |index| Entry {
         data: vec![1; 3 * SEGMENT_BYTES].into(),
         ..entries(index..=index, 2).remove(0)
@@ -227,12 +230,12 @@ fn full_disk_loses_nothing_and_goes_on_when_there_is_room_for_what_failed() {
     let error = append(&mut storage, &[large(10)], hard_state(2, 9)).expect_err("is full");
     assert!(error.to_string().contains("no storage space"), "{error}");
     for room in [0, 2 * SEGMENT_BYTES] {
-        disk.leave_room(room);
+        disk.set_free_space(room);
         let error = storage.reopen().expect_err("there is no room for it");
         assert!(error.is_transient(), "{error}");
         assert_eq!(loaded(&storage), expected());
     }
-    disk.leave_room(5 * SEGMENT_BYTES);
+    disk.set_free_space(5 * SEGMENT_BYTES);
     storage.reopen().expect("has room");
     append(&mut storage, &[large(10)], hard_state(2, 9)).expect("is written");
     assert_eq!(loaded(&storage).entries.len(), 9);
@@ -241,7 +244,7 @@ fn full_disk_loses_nothing_and_goes_on_when_there_is_room_for_what_failed() {
 #[test]
 fn old_segments_and_snapshots_are_removed() {
     let disk = Disk::default();
-    let mut storage = begun(open_on(&disk).expect("opens"));
+    let mut storage = populate(open_on(&disk).expect("opens"));
     for index in 10..200 {
         append(
             &mut storage,
@@ -269,7 +272,7 @@ fn old_segments_and_snapshots_are_removed() {
 fn snapshot_in_parts_of_any_size_is_read_as_a_whole() {
     const MIB: usize = 1 << 20;
     let directory = tempfile::tempdir().expect("a directory");
-    let files = founded(directory.path()).snapshot_files();
+    let files = bootstrapped(directory.path()).snapshot_files();
     let sizes = [0, 1, MIB - 1, MIB, 7, 2 * MIB + 3, 0, MIB - 2];
     let parts = sizes.map(|size| Vec::from_iter((0..size).map(|at| ((size + at) % 251) as u8)));
     let metadata = snapshot(5, 2, 0).get_metadata().clone();

@@ -21,57 +21,57 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum ListenerCall {
     Restored { instances: usize },
     Applied { events: usize, instances: usize },
-    Role { leads: bool, leader: u64 },
+    Role { is_leader: bool, leader: u64 },
 }
 
 /// Records the calls of the listener.
 #[derive(Clone, Default)]
 pub(super) struct Recorder {
-    told: Arc<Mutex<Vec<ListenerCall>>>,
+    calls: Arc<Mutex<Vec<ListenerCall>>>,
 }
 
 impl Recorder {
-    pub(super) fn told(&self) -> Vec<ListenerCall> {
-        self.told.lock().expect("not poisoned").clone()
+    pub(super) fn calls(&self) -> Vec<ListenerCall> {
+        self.calls.lock().expect("not poisoned").clone()
     }
 
     /// Blocks the Raft thread at its next call of the listener, until something is sent on the
     /// returned channel.
-    pub(super) fn hold_up(&self) -> SyncSender<()> {
-        let (go_on, waits) = sync_channel(0);
+    pub(super) fn block(&self) -> SyncSender<()> {
+        let (resume, resumed) = sync_channel(0);
         let (locked, is_locked) = sync_channel(0);
-        let told = Arc::clone(&self.told);
+        let calls = Arc::clone(&self.calls);
         thread::spawn(move || {
-            let _told = told.lock().expect("not poisoned");
+            let _calls = calls.lock().expect("not poisoned");
             locked.send(()).expect("is waited for");
-            let _ = waits.recv();
+            let _ = resumed.recv();
         });
         is_locked.recv().expect("is locked");
-        go_on
+        resume
     }
 
-    fn note(&self, told: ListenerCall) {
-        self.told.lock().expect("not poisoned").push(told);
+    fn record(&self, calls: ListenerCall) {
+        self.calls.lock().expect("not poisoned").push(calls);
     }
 }
 
 impl ApplyListener for Recorder {
     fn applied(&mut self, registry: &Registry, events: &[Event]) {
-        self.note(ListenerCall::Applied {
+        self.record(ListenerCall::Applied {
             events: events.len(),
             instances: instances_in(registry),
         });
     }
 
     fn restored(&mut self, registry: &Registry) {
-        self.note(ListenerCall::Restored {
+        self.record(ListenerCall::Restored {
             instances: instances_in(registry),
         });
     }
 
     fn role_changed(&mut self, status: &ConsensusStatus) {
-        self.note(ListenerCall::Role {
-            leads: status.is_leader(),
+        self.record(ListenerCall::Role {
+            is_leader: status.is_leader(),
             leader: status.leader_id,
         });
     }
@@ -87,12 +87,12 @@ pub(super) fn instances(handle: &Handle) -> usize {
 }
 
 /// Waits until the status is as wanted, and returns it.
-pub(super) async fn until(
+pub(super) async fn wait_for_status(
     handle: &Handle,
-    wanted: impl FnMut(&ConsensusStatus) -> bool,
+    condition: impl FnMut(&ConsensusStatus) -> bool,
 ) -> ConsensusStatus {
     let mut status: watch::Receiver<ConsensusStatus> = handle.status();
-    let reached = tokio::time::timeout(WAIT_TIMEOUT, status.wait_for(wanted)).await;
+    let reached = tokio::time::timeout(WAIT_TIMEOUT, status.wait_for(condition)).await;
     match reached {
         Ok(Ok(status)) => status.clone(),
         other => panic!("{other:?}"),

@@ -21,7 +21,7 @@ pub(super) struct AddressBook {
 
 /// Whether a sender gets answers although the member with its id has another data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AnswerTo {
+pub enum ReplyTo {
     /// Only a sender with the known disk id gets answers.
     KnownDisk,
     /// The sender gets answers with any disk id, because it may lead after a change of members that
@@ -32,9 +32,9 @@ pub enum AnswerTo {
 /// The effect of an announced address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AddressUpdate {
-    Nothing,
+    Unchanged,
     /// The member with this id is back, after another replica used its id.
-    Back,
+    Returned,
     /// A member has another address.
     Moved,
     /// The sender is not known as a member.
@@ -42,7 +42,12 @@ pub(super) enum AddressUpdate {
 }
 
 impl AddressBook {
-    pub(super) fn update_by(&self, id: u64, contact: &Member, answer: AnswerTo) -> AddressUpdate {
+    pub(super) fn classify_update(
+        &self,
+        id: u64,
+        contact: &Member,
+        reply_to: ReplyTo,
+    ) -> AddressUpdate {
         let non_member = self.non_members.get(&id);
         let is_new = non_member.is_none_or(|non_member| non_member.contact != *contact);
         match self.members.get(&id) {
@@ -50,16 +55,16 @@ impl AddressBook {
                 if member.contact.address != contact.address {
                     AddressUpdate::Moved
                 } else if non_member.is_some() {
-                    AddressUpdate::Back
+                    AddressUpdate::Returned
                 } else {
-                    AddressUpdate::Nothing
+                    AddressUpdate::Unchanged
                 }
             }
             // A sender with another disk id is not the member, and must not change the member's
             // address. At most it is answered as a non-member.
-            Some(_) if answer == AnswerTo::AnyDisk && is_new => AddressUpdate::NonMember,
+            Some(_) if reply_to == ReplyTo::AnyDisk && is_new => AddressUpdate::NonMember,
             None if is_new => AddressUpdate::NonMember,
-            Some(_) | None => AddressUpdate::Nothing,
+            Some(_) | None => AddressUpdate::Unchanged,
         }
     }
 }

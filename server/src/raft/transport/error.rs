@@ -28,7 +28,7 @@ pub enum PeerError {
     },
     /// The peer answered with an error.
     #[error("{} at {address} refused: {}", replica_name(*.id), .status.message())]
-    Refused {
+    Rejected {
         id: u64,
         address: String,
         status: Box<Status>,
@@ -51,7 +51,7 @@ fn replica_name(id: u64) -> String {
 }
 
 /// Waits at most `timeout` for the answer to a request.
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     timeout: Duration,
     id: u64,
     address: &str,
@@ -69,7 +69,7 @@ pub(super) async fn within<T>(
 }
 
 /// Makes a call. Makes it again if the peer was closing the connection.
-pub(super) async fn repeat_if_closing<T, F>(call: impl Fn() -> F) -> Result<Response<T>, Status>
+pub(super) async fn retry_if_closing<T, F>(call: impl Fn() -> F) -> Result<Response<T>, Status>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
@@ -77,7 +77,7 @@ where
         Err(status) if status.code() == Code::Cancelled && status.source().is_some() => {
             call().await
         }
-        answer => answer,
+        response => response,
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) fn classify(id: u64, address: &str, status: Status) -> PeerError {
     // A status from the peer has no source. A status that was made here has the cause as its
     // source.
     let Some(source) = status.source() else {
-        return PeerError::Refused {
+        return PeerError::Rejected {
             id,
             address,
             status: Box::new(status),

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
 
 use super::error::{self, PeerError};
-use super::query::{ANSWER_BYTES_MAX, ASK_TIMEOUT};
+use super::query::{QUERY_TIMEOUT, RESPONSE_BYTES_MAX};
 use super::{Peer, Peers, probe};
 use crate::tasks::ticks;
 
@@ -31,10 +31,10 @@ pub type PeerTable = BTreeMap<u64, PeerState>;
 /// What the heartbeats have shown about one member.
 #[derive(Clone, Debug)]
 pub struct PeerState {
-    pub reach: Reach,
+    pub reach: Reachability,
     /// When the last heartbeat that the member has answered was sent. Before the first answer, this
     /// is when the member entered the table.
-    pub answered_at: Instant,
+    pub last_response_at: Instant,
     /// The member's last answer, with the counts filled in if the answer left them out. It is empty
     /// before the first answer.
     pub last: Arc<HeartbeatResponse>,
@@ -45,42 +45,42 @@ pub struct PeerState {
 
 /// The result of the last heartbeat.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Reach {
-    Answered,
+pub enum Reachability {
+    Responsive,
     /// The member's machine refuses connections, so the member's process has ended.
-    Ended,
+    Exited,
     /// The member did not answer. It may hang, or be cut off.
-    Silent,
+    Unresponsive,
 }
 
 impl PeerState {
     fn unknown(now: Instant) -> PeerState {
         PeerState {
-            reach: Reach::Silent,
-            answered_at: now,
+            reach: Reachability::Unresponsive,
+            last_response_at: now,
             last: Arc::default(),
             failure: None,
         }
     }
 
     /// Whether the member has answered its last heartbeat, and the next one is not overdue.
-    pub fn is_answering(&self) -> bool {
-        self.reach == Reach::Answered
-            && self.answered_at.elapsed() < OVERDUE_AFTER_INTERVALS * HEARTBEAT_INTERVAL
+    pub fn is_responsive(&self) -> bool {
+        self.reach == Reachability::Responsive
+            && self.last_response_at.elapsed() < OVERDUE_AFTER_INTERVALS * HEARTBEAT_INTERVAL
     }
 
-    fn record_answer(&mut self, sent_at: Instant, mut answer: HeartbeatResponse) {
-        self.failure.take_if(|failure| failure.run != answer.run);
+    fn record_response(&mut self, sent_at: Instant, mut response: HeartbeatResponse) {
+        self.failure.take_if(|failure| failure.run != response.run);
 
         let last = Arc::make_mut(&mut self.last);
         // The request names the version that this replica has. If that is still current, the counts
         // of the last answer stay valid.
-        if (answer.run, answer.version) == (last.run, last.version) {
-            answer.counts = std::mem::take(&mut last.counts);
+        if (response.run, response.version) == (last.run, last.version) {
+            response.counts = std::mem::take(&mut last.counts);
         }
-        *last = answer;
-        self.reach = Reach::Answered;
-        self.answered_at = sent_at;
+        *last = response;
+        self.reach = Reachability::Responsive;
+        self.last_response_at = sent_at;
     }
 }
 
@@ -147,14 +147,15 @@ impl Peers {
     async fn exchange(&self, peer: Peer) -> u64 {
         let sent_at = Instant::now();
         let exchange = async {
-            let answer = self.heartbeat(&peer, None).await;
-            peer.is_silent.store(answer.is_err(), Ordering::Relaxed);
-            let has_ended = matches!(answer, Err(PeerError::NotSent { .. }))
-                && probe::has_process_ended(&peer.contact.address).await;
-            self.update(peer.id, sent_at, |state| match answer {
-                Ok(answer) => state.record_answer(sent_at, answer),
-                Err(_) if has_ended => state.reach = Reach::Ended,
-                Err(_) => state.reach = Reach::Silent,
+            let response = self.heartbeat(&peer, None).await;
+            peer.is_unresponsive
+                .store(response.is_err(), Ordering::Relaxed);
+            let has_exited = matches!(response, Err(PeerError::NotSent { .. }))
+                && probe::has_process_exited(&peer.contact.address).await;
+            self.update(peer.id, sent_at, |state| match response {
+                Ok(response) => state.record_response(sent_at, response),
+                Err(_) if has_exited => state.reach = Reachability::Exited,
+                Err(_) => state.reach = Reachability::Unresponsive,
             });
         };
 
@@ -175,11 +176,11 @@ impl Peers {
             .map(|state| (state.last.run, state.last.version))
             .unwrap_or_default();
 
-        let call = error::repeat_if_closing(|| {
+        let call = error::retry_if_closing(|| {
             let mut client = peer
                 .requests
                 .clone()
-                .max_decoding_message_size(ANSWER_BYTES_MAX);
+                .max_decoding_message_size(RESPONSE_BYTES_MAX);
             let request = HeartbeatRequest {
                 cluster_id: self.local().cluster_id,
                 from_replica: self.local().id,
@@ -189,7 +190,7 @@ impl Peers {
             };
             async move { client.heartbeat(request).await }
         });
-        error::within(ASK_TIMEOUT, peer.id, &peer.contact.address, call).await
+        error::with_timeout(QUERY_TIMEOUT, peer.id, &peer.contact.address, call).await
     }
 
     fn update(&self, id: u64, now: Instant, change: impl FnOnce(&mut PeerState)) {

@@ -22,12 +22,13 @@ impl Peers {
         let local = self.local();
         let id = peer.id;
         let address = &peer.contact.address;
-        let ask = |client| identify(client, id, address, local.id, local.contact.disk_id);
-        let answers = join_all([peer.raft.clone(), peer.requests.clone()].map(ask)).await;
-        let Some(other) = answers
+        let identify_via = |client| identify(client, id, address, local.id, local.contact.disk_id);
+        let responses =
+            join_all([peer.raft.clone(), peer.requests.clone()].map(identify_via)).await;
+        let Some(other) = responses
             .into_iter()
             .flatten()
-            .find(|answer| answer.replica_id != id)
+            .find(|response| response.replica_id != id)
         else {
             return;
         };
@@ -40,8 +41,8 @@ impl Peers {
             "another replica answers; connecting again"
         );
 
-        let mut known = self.write();
-        if let Some(member) = known.members.get_mut(&id)
+        let mut address_book = self.write();
+        if let Some(member) = address_book.members.get_mut(&id)
             && member.is_same(peer)
             && let Some(reopened) = self.inner.open(id, peer.contact.clone())
         {

@@ -53,8 +53,8 @@ pub(super) async fn send(
 
     loop {
         tokio::select! {
-            ended = &mut call => {
-                return ended.map(drop).map_err(|status| classify(id, address, status));
+            result = &mut call => {
+                return result.map(drop).map_err(|status| classify(id, address, status));
             }
             Ok(()) = progressed.changed() => {}
             () = sleep(PROGRESS_TIMEOUT) => break,

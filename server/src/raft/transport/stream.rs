@@ -17,7 +17,7 @@ use trimtab_proto::internal::v1::RaftRequest;
 
 use super::error::{PeerError, classify};
 use super::{LocalReplica, Member, Peer, Peers, Report, snapshot_sender};
-use crate::raft::transport::probe::has_process_ended;
+use crate::raft::transport::probe::has_process_exited;
 
 /// Maximum number of Raft messages that wait for one peer: several times what Raft keeps in flight.
 /// A peer that is further behind needs newer messages.
@@ -29,34 +29,34 @@ pub const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_MESSAGES_MAX: usize = 256;
 
 /// Requests that wait for the connection. Few, so that a stalled connection fills the stream soon.
-const REQUESTS_WAITING_MAX: usize = 2;
+const QUEUED_REQUESTS_MAX: usize = 2;
 
 /// Pauses between attempts to connect. The first is short, because a restarted replica is back
 /// soon. Each pause lasts a random time, between half and all of this, so that peers do not connect
 /// at the same time.
-const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// A stream that lived this long had a working connection. It is longer than it takes to detect a
 /// silent peer. Otherwise each attempt to reach a silent peer would be logged as a new outage.
-const STREAM_SETTLED: Duration = Duration::from_secs(6);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(6);
 
 /// How long a closing stream waits until the peer has taken the last messages.
-const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Pause before the end of a snapshot is reported again.
-const REPORT_AGAIN_AFTER: Duration = Duration::from_millis(10);
+const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Up to this number of tasks are woken directly. That is as fast as from within the runtime.
-const WOKEN_HERE_MAX: usize = 1;
+const INLINE_WAKEUPS_MAX: usize = 1;
 
 /// Receives reports of lost messages and ended snapshots. Returns whether it accepted the report.
-pub(super) type Reports = Arc<dyn Fn(Report) -> bool + Send + Sync>;
+pub(super) type ReportFn = Arc<dyn Fn(Report) -> bool + Send + Sync>;
 
 /// The streams to all peers. When it is dropped, each stream sends its remaining messages and ends.
 pub struct PeerStreams {
     peers: Peers,
-    reports: Reports,
+    reports: ReportFn,
     streams: HashMap<u64, PeerStream>,
     /// The value of `Peers::changes` when `streams` were updated last.
     changes: u64,
@@ -66,11 +66,11 @@ struct PeerStream {
     peer: Peer,
     messages: mpsc::Sender<Message>,
     /// One snapshot at a time. A second one would only wait for the first.
-    snapshot_under_way: Arc<AtomicBool>,
+    snapshot_in_flight: Arc<AtomicBool>,
 }
 
 impl PeerStreams {
-    pub(super) fn new(peers: Peers, reports: Reports) -> Self {
+    pub(super) fn new(peers: Peers, reports: ReportFn) -> Self {
         Self {
             changes: peers.changes(),
             peers,
@@ -80,8 +80,8 @@ impl PeerStreams {
     }
 
     /// Replaces the members, and closes the streams to removed ones.
-    pub fn follow(&mut self, members: impl Iterator<Item = (u64, Member)>) {
-        self.peers.follow(members);
+    pub fn set_members(&mut self, members: impl Iterator<Item = (u64, Member)>) {
+        self.peers.set_members(members);
         self.close_outdated();
     }
 
@@ -120,8 +120,8 @@ impl PeerStreams {
     /// Wakes `tasks` tasks. From a thread outside the runtime, each wake costs a system call or
     /// waits for a shared lock. Within the runtime only the first one does, and the tasks'
     /// responses are written together.
-    pub(crate) fn on_the_runtime(&self, tasks: usize, wake: impl FnOnce() + Send + 'static) {
-        if tasks > WOKEN_HERE_MAX {
+    pub(crate) fn wake_on_runtime(&self, tasks: usize, wake: impl FnOnce() + Send + 'static) {
+        if tasks > INLINE_WAKEUPS_MAX {
             self.peers.inner.runtime.spawn(async move { wake() });
         } else {
             wake();
@@ -139,12 +139,12 @@ impl PeerStreams {
     }
 }
 
-fn open(peers: &Peers, peer: Peer, reports: &Reports) -> PeerStream {
-    let (messages, waiting) = mpsc::channel(STREAM_MESSAGES_MAX);
+fn open(peers: &Peers, peer: Peer, reports: &ReportFn) -> PeerStream {
+    let (messages, queue) = mpsc::channel(STREAM_MESSAGES_MAX);
     let task = keep_open(
         peers.local().clone(),
         peer.clone(),
-        waiting,
+        queue,
         Arc::clone(reports),
     );
     peers.raft_runtime().spawn(task);
@@ -152,23 +152,23 @@ fn open(peers: &Peers, peer: Peer, reports: &Reports) -> PeerStream {
     PeerStream {
         peer,
         messages,
-        snapshot_under_way: Arc::new(AtomicBool::new(false)),
+        snapshot_in_flight: Arc::new(AtomicBool::new(false)),
     }
 }
 
-fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &Reports, message: Message) {
+fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &ReportFn, message: Message) {
     let local = peers.local().clone();
     let peer = stream.peer.clone();
     let reports = Arc::clone(reports);
-    let under_way = Arc::clone(&stream.snapshot_under_way);
+    let in_flight = Arc::clone(&stream.snapshot_in_flight);
 
     peers.inner.runtime.spawn(async move {
         // A second snapshot is reported as failed while the first one is being sent.
-        let arrived = if under_way.swap(true, Ordering::AcqRel) {
+        let arrived = if in_flight.swap(true, Ordering::AcqRel) {
             false
         } else {
             let sent = snapshot_sender::send(&local, &peer, message).await;
-            under_way.store(false, Ordering::Release);
+            in_flight.store(false, Ordering::Release);
             if let Err(error) = &sent {
                 tracing::warn!(peer = peer.id, %error, "snapshot not delivered");
             }
@@ -176,12 +176,12 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &Reports, message:
         };
 
         // Raft sends nothing to this peer until it gets this report.
-        let ended = Report::SnapshotEnded {
+        let ended = Report::SnapshotFinished {
             peer: peer.id,
             arrived,
         };
         while !reports(ended) {
-            tokio::time::sleep(REPORT_AGAIN_AFTER).await;
+            tokio::time::sleep(REPORT_RETRY_INTERVAL).await;
         }
     });
 }
@@ -191,66 +191,66 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &Reports, message:
 async fn keep_open(
     local: LocalReplica,
     peer: Peer,
-    mut waiting: mpsc::Receiver<Message>,
-    reports: Reports,
+    mut queue: mpsc::Receiver<Message>,
+    reports: ReportFn,
 ) {
-    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut is_outage_logged = false;
 
     // The connection is opened only when there is a message.
-    while let Some(first) = waiting.recv().await {
+    while let Some(first) = queue.recv().await {
         let opened = Instant::now();
-        let ended = stream(&local, &peer, first, &mut waiting).await;
-        if matches!(ended, Ok(End::Closed)) {
+        let ended = stream(&local, &peer, first, &mut queue).await;
+        if matches!(ended, Ok(StreamEnd::Closed)) {
             return;
         }
 
         // The last messages may be lost with the stream. The report makes Raft check what the peer
         // has before it sends more entries.
         reports(Report::Unreachable(peer.id));
-        let broken = match ended {
-            Err(broken) => broken,
+        let error = match ended {
+            Err(error) => error,
             // The peer has asked for a new connection, which is no outage.
             Ok(_) => {
-                tokio::time::sleep(BACKOFF_FIRST).await;
+                tokio::time::sleep(BACKOFF_MIN).await;
                 continue;
             }
         };
 
         // The peer's process is probed only after a connection was lost. If no connection was made,
         // there was no process that could have just ended.
-        if matches!(broken, PeerError::Lost { .. }) {
-            tokio::spawn(report_if_ended(peer.clone(), Arc::clone(&reports)));
+        if matches!(error, PeerError::Lost { .. }) {
+            tokio::spawn(report_if_exited(peer.clone(), Arc::clone(&reports)));
         }
 
-        if opened.elapsed() >= STREAM_SETTLED {
+        if opened.elapsed() >= BACKOFF_RESET_AFTER {
             backoff.reset();
             is_outage_logged = false;
         }
         // The loss is logged once per outage, not once per attempt.
         if !is_outage_logged {
-            tracing::warn!(peer = peer.id, error = %broken, "connection to a replica lost");
+            tracing::warn!(peer = peer.id, error = %error, "connection to a replica lost");
             is_outage_logged = true;
         }
 
-        let pause = backoff.next(&mut rand::rng());
-        tokio::time::sleep(pause).await;
+        let delay = backoff.next(&mut rand::rng());
+        tokio::time::sleep(delay).await;
 
         // The messages that were queued during the pause are outdated. Raft sends again what still
         // matters.
-        while waiting.try_recv().is_ok() {}
+        while queue.try_recv().is_ok() {}
     }
 }
 
 /// After a broken connection: reports whether the peer's process has ended.
-async fn report_if_ended(peer: Peer, reports: Reports) {
-    if has_process_ended(&peer.contact.address).await {
-        reports(Report::ProcessEnded(peer.id));
+async fn report_if_exited(peer: Peer, reports: ReportFn) {
+    if has_process_exited(&peer.contact.address).await {
+        reports(Report::ProcessExited(peer.id));
     }
 }
 
 /// How a stream ended without an error.
-enum End {
+enum StreamEnd {
     /// This replica has closed the stream.
     Closed,
     /// The peer wants a new connection, with the newest certificate.
@@ -262,15 +262,15 @@ async fn stream(
     local: &LocalReplica,
     peer: &Peer,
     first: Message,
-    waiting: &mut mpsc::Receiver<Message>,
-) -> Result<End, PeerError> {
-    let (requests, stream) = mpsc::channel(REQUESTS_WAITING_MAX);
+    queue: &mut mpsc::Receiver<Message>,
+) -> Result<StreamEnd, PeerError> {
+    let (requests, stream) = mpsc::channel(QUEUED_REQUESTS_MAX);
     let mut client = peer.raft.clone();
     let call = client.raft(ReceiverStream::new(stream));
     tokio::pin!(call);
     let ended = |result: Result<_, tonic::Status>| match result {
         Err(status) => Err(classify(peer.id, &peer.contact.address, status)),
-        Ok(_) => Ok(End::Renew),
+        Ok(_) => Ok(StreamEnd::Renew),
     };
 
     let mut next = Some(first);
@@ -280,7 +280,7 @@ async fn stream(
             None => tokio::select! {
                 biased;
                 result = &mut call => return ended(result),
-                message = waiting.recv() => match message {
+                message = queue.recv() => match message {
                     Some(message) => message,
                     None => break,
                 },
@@ -290,7 +290,7 @@ async fn stream(
         let request = RaftRequest {
             to_replica: peer.id,
             cluster_id: local.cluster_id,
-            messages: gather(message, waiting),
+            messages: collect_batch(message, queue),
             to_disk: peer.contact.disk_id,
             from_replica: local.id,
             from_disk: local.contact.disk_id,
@@ -312,12 +312,12 @@ async fn stream(
     drop(requests);
     // Give the peer a moment to take the last messages. The result is ignored, because Raft
     // tolerates their loss.
-    let _ = tokio::time::timeout(GOODBYE_TIMEOUT, call).await;
-    Ok(End::Closed)
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, call).await;
+    Ok(StreamEnd::Closed)
 }
 
 /// Encodes `first` and the messages behind it, up to the limits of one request.
-fn gather(first: Message, waiting: &mut mpsc::Receiver<Message>) -> Vec<Bytes> {
+fn collect_batch(first: Message, queue: &mut mpsc::Receiver<Message>) -> Vec<Bytes> {
     let mut size = 0;
     let mut messages = Vec::new();
     let mut next = Some(first);
@@ -327,7 +327,7 @@ fn gather(first: Message, waiting: &mut mpsc::Receiver<Message>) -> Vec<Bytes> {
         messages.push(message);
         let has_room = size < BATCH_BYTES_MAX && messages.len() < BATCH_MESSAGES_MAX;
         next = if has_room {
-            waiting.try_recv().ok()
+            queue.try_recv().ok()
         } else {
             None
         };

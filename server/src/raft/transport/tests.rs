@@ -4,14 +4,14 @@ use tokio::net::TcpListener;
 use trimtab_proto::internal::v1::ReplicaStatusRequest;
 
 use super::*;
-use crate::raft::testing::own_host;
+use crate::raft::testing::random_loopback;
 
 fn contact(address: &str, disk_id: u64) -> Member {
     let address = address.to_owned();
     Member { address, disk_id }
 }
 
-fn own() -> LocalReplica {
+fn local_replica() -> LocalReplica {
     LocalReplica {
         id: 1,
         cluster_id: 7,
@@ -21,20 +21,21 @@ fn own() -> LocalReplica {
 }
 
 fn peers(address: &str) -> Peers {
-    let peers = Peers::new(own(), BTreeMap::new(), Runtime::current()).expect("no addresses");
-    let members = [(1, own().contact), (2, contact(address, 12))];
-    peers.follow(members.into_iter());
+    let peers =
+        Peers::new(local_replica(), BTreeMap::new(), Runtime::current()).expect("no addresses");
+    let members = [(1, local_replica().contact), (2, contact(address, 12))];
+    peers.set_members(members.into_iter());
     peers
 }
 
 #[tokio::test]
 async fn refused_connection_is_reported_as_not_sent() {
-    let listener = TcpListener::bind(own_host()).await.expect("binds");
+    let listener = TcpListener::bind(random_loopback()).await.expect("binds");
     let address = listener.local_addr().expect("is bound").to_string();
     drop(listener);
     let peers = peers(&address);
     let error = peers
-        .ask(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .query(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
         .await
         .expect_err("no one listens");
     assert!(matches!(error, PeerError::NotSent { .. }), "{error:?}");
@@ -44,11 +45,11 @@ async fn refused_connection_is_reported_as_not_sent() {
 #[tokio::test]
 async fn missing_answer_is_reported_as_lost() {
     // This peer accepts connections and never answers.
-    let listener = TcpListener::bind(own_host()).await.expect("binds");
+    let listener = TcpListener::bind(random_loopback()).await.expect("binds");
     let address = listener.local_addr().expect("is bound").to_string();
     let peers = peers(&address);
     let error = peers
-        .ask(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .query(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
         .await
         .expect_err("no one answers");
     assert!(matches!(error, PeerError::Lost { .. }), "{error:?}");
@@ -61,43 +62,43 @@ async fn unknown_replicas_and_invalid_addresses_are_named_in_errors() {
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:2"));
     assert_eq!(peers.address(1), None);
     let error = peers
-        .ask(3, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .query(3, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
         .await
         .expect_err("is no member");
     assert!(error.to_string().contains("replica 3"), "{error}");
     let flags = BTreeMap::from([(2, "no address".to_owned())]);
-    let error = Peers::new(own(), flags, Runtime::current()).expect_err("has a space");
+    let error = Peers::new(local_replica(), flags, Runtime::current()).expect_err("has a space");
     assert!(error.to_string().contains("no address"), "{error}");
 }
 
 #[tokio::test]
 async fn announced_address_overrides_configuration_and_that_overrides_the_log() {
     let flags = BTreeMap::from([(2, "127.0.0.1:22".to_owned())]);
-    let peers = Peers::new(own(), flags, Runtime::current()).expect("addresses");
+    let peers = Peers::new(local_replica(), flags, Runtime::current()).expect("addresses");
     let logged = || [(2, contact("127.0.0.1:2", 12))].into_iter();
-    peers.follow(logged());
+    peers.set_members(logged());
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:22"));
     // The address of another data directory is not the member's.
-    peers.learn_address(2, contact("127.0.0.1:99", 99), AnswerTo::KnownDisk);
+    peers.learn_address(2, contact("127.0.0.1:99", 99), ReplyTo::KnownDisk);
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:22"));
-    peers.learn_address(2, contact("127.0.0.1:222", 12), AnswerTo::KnownDisk);
+    peers.learn_address(2, contact("127.0.0.1:222", 12), ReplyTo::KnownDisk);
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:222"));
-    peers.follow(logged());
+    peers.set_members(logged());
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:222"));
 }
 
 #[tokio::test]
 async fn sender_that_is_no_member_gets_answers_and_is_not_listed() {
     let peers = peers("127.0.0.1:2");
-    peers.learn_address(4, contact("127.0.0.1:4", 14), AnswerTo::KnownDisk);
+    peers.learn_address(4, contact("127.0.0.1:4", 14), ReplyTo::KnownDisk);
     assert_eq!(peers.ids(), [2]);
     assert!(peers.recipient(4).is_some());
     for id in 100..200 {
-        peers.learn_address(id, contact("127.0.0.1:4", id), AnswerTo::KnownDisk);
+        peers.learn_address(id, contact("127.0.0.1:4", id), ReplyTo::KnownDisk);
     }
     assert_eq!(peers.read().non_members.len(), NON_MEMBERS_MAX);
     let members = [(199, contact("127.0.0.1:4", 199))];
-    peers.follow(members.into_iter());
+    peers.set_members(members.into_iter());
     assert_eq!(peers.ids(), [199]);
     assert!(!peers.read().non_members.contains_key(&199));
 }
@@ -105,19 +106,19 @@ async fn sender_that_is_no_member_gets_answers_and_is_not_listed() {
 #[tokio::test]
 async fn leader_with_another_disk_than_the_known_member_gets_answers() {
     let peers = peers("127.0.0.1:2");
-    let answered = |peers: &Peers| peers.recipient(2).map(|peer| peer.contact);
+    let recipient = |peers: &Peers| peers.recipient(2).map(|peer| peer.contact);
     // Replica 2 leads with a new disk, and this replica has not applied that change of members yet.
-    let there = contact("127.0.0.1:99", 99);
-    peers.learn_address(2, there.clone(), AnswerTo::AnyDisk);
-    assert_eq!(answered(&peers), Some(there.clone()));
+    let new_contact = contact("127.0.0.1:99", 99);
+    peers.learn_address(2, new_contact.clone(), ReplyTo::AnyDisk);
+    assert_eq!(recipient(&peers), Some(new_contact.clone()));
     assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:2"));
     // The known member announces its own address.
     let member = contact("127.0.0.1:2", 12);
-    peers.learn_address(2, member.clone(), AnswerTo::KnownDisk);
-    assert_eq!(answered(&peers), Some(member));
+    peers.learn_address(2, member.clone(), ReplyTo::KnownDisk);
+    assert_eq!(recipient(&peers), Some(member));
     // The log has the new member, too.
-    peers.learn_address(2, there.clone(), AnswerTo::AnyDisk);
-    peers.follow([(2, there.clone())].into_iter());
-    assert_eq!(answered(&peers), Some(there));
+    peers.learn_address(2, new_contact.clone(), ReplyTo::AnyDisk);
+    peers.set_members([(2, new_contact.clone())].into_iter());
+    assert_eq!(recipient(&peers), Some(new_contact));
     assert!(peers.read().non_members.is_empty());
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use trimtab_tests::address::PORT;
 use trimtab_tests::process::command;
 
-use crate::callers::{Ground, RATE};
+use crate::callers::{RATE, TestEnv};
 use crate::instances::SERVICE;
 use crate::requests::{Call, Requests, now};
 
@@ -23,18 +23,18 @@ const BATCH: u32 = 60;
 const REQUESTS_PER_THREAD: usize = 10;
 
 /// The time limit for the answer to a call. On loopback, no successful call takes this long.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running DNS caller. It stops when this is dropped.
-pub(crate) struct ByName {
-    over: Arc<AtomicBool>,
+pub(crate) struct DnsCaller {
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// Sends DNS queries to the replicas.
 struct Resolver {
     dig: PathBuf,
-    questions: PathBuf,
+    queries: PathBuf,
     /// The DNS addresses of the replicas. The first one gets the queries. If it does not answer, it
     /// moves to the end.
     servers: Vec<String>,
@@ -44,48 +44,48 @@ struct Resolver {
 }
 
 /// Starts a caller that adds its calls to `requests`.
-pub(crate) fn start(ground: &Ground<'_>, requests: &Requests) -> ByName {
-    let questions = ground.directory.join("questions");
+pub(crate) fn start(test_env: &TestEnv<'_>, requests: &Requests) -> DnsCaller {
+    let queries = test_env.directory.join("questions");
     let text = format!("{SERVICE}.trimtab. A\n").repeat(BATCH as usize);
-    std::fs::write(&questions, text).expect("written");
+    std::fs::write(&queries, text).expect("written");
     let mut resolver = Resolver {
-        dig: ground.installs.dig.clone(),
-        questions,
-        servers: ground.registry.ports("dns"),
+        dig: test_env.installs.dig.clone(),
+        queries,
+        servers: test_env.registry.ports("dns"),
         last: Vec::new(),
     };
-    let over = Arc::new(AtomicBool::new(false));
-    let (requests, is_over) = (requests.clone(), Arc::clone(&over));
+    let stop = Arc::new(AtomicBool::new(false));
+    let (requests, is_over) = (requests.clone(), Arc::clone(&stop));
     let thread = std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
             let next = Instant::now() + Duration::from_secs(1) * BATCH / RATE;
             // A call begins with its query, because the answer chooses the instance.
             let started_at = now();
-            let addresses = resolver.ask();
+            let addresses = resolver.query();
             std::thread::scope(|scope| {
                 for part in addresses.chunks(REQUESTS_PER_THREAD) {
                     scope.spawn(|| {
                         part.iter()
-                            .for_each(|address| requests.note(call(address, PORT, started_at)))
+                            .for_each(|address| requests.record(call(address, PORT, started_at)))
                     });
                 }
             });
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
         }
     });
-    ByName {
-        over,
+    DnsCaller {
+        stop,
         thread: Some(thread),
     }
 }
 
 impl Resolver {
     /// Sends [`BATCH`] queries, and returns the first address of each answer.
-    fn ask(&mut self) -> Vec<String> {
+    fn query(&mut self) -> Vec<String> {
         for _ in 0..self.servers.len() {
-            let answers = self.ask_first();
-            if !answers.is_empty() {
-                self.last = answers;
+            let responses = self.query_first_server();
+            if !responses.is_empty() {
+                self.last = responses;
                 break;
             }
             self.servers.rotate_left(1);
@@ -93,7 +93,7 @@ impl Resolver {
         self.last.clone()
     }
 
-    fn ask_first(&self) -> Vec<String> {
+    fn query_first_server(&self) -> Vec<String> {
         let (host, port) = self.servers[0].rsplit_once(':').expect("host and port");
         let mut dig = command(&self.dig);
         dig.args([&format!("@{host}"), "-p", port]);
@@ -105,35 +105,35 @@ impl Resolver {
             "+time=2",
             "-f",
         ]);
-        dig.arg(&self.questions);
-        let said = dig.output().expect("dig starts").stdout;
-        let said = String::from_utf8_lossy(&said);
+        dig.arg(&self.queries);
+        let output = dig.output().expect("dig starts").stdout;
+        let output = String::from_utf8_lossy(&output);
         // `dig` prints each query before its answers. An answer has a name, TTL, class, type and
         // address.
-        let answers = said.split(';').filter_map(|answer| {
-            let mut lines = answer.lines().skip(1);
+        let responses = output.split(';').filter_map(|response| {
+            let mut lines = response.lines().skip(1);
             lines.find_map(|line| line.split_once("\tA\t"))
         });
-        answers.map(|(_, address)| address.to_owned()).collect()
+        responses.map(|(_, address)| address.to_owned()).collect()
     }
 }
 
 fn call(address: &str, port: u16, started_at: f64) -> Call {
-    let answer = get(address, port);
+    let response = get(address, port);
     let header = |name: &str| {
-        let answer = answer.as_ref().ok()?;
-        let mut lines = answer.lines();
+        let response = response.as_ref().ok()?;
+        let mut lines = response.lines();
         let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         value.map(str::to_owned)
     };
-    let is_good = |answer: &String| answer.starts_with("HTTP/1.1 200");
+    let is_good = |response: &String| response.starts_with("HTTP/1.1 200");
     Call {
         started_at,
         release: header("demo-release"),
         instance: header("demo-instance"),
-        error: match &answer {
-            Ok(answer) if is_good(answer) => None,
-            Ok(answer) => Some(answer.clone()),
+        error: match &response {
+            Ok(response) if is_good(response) => None,
+            Ok(response) => Some(response.clone()),
             Err(error) => Some(format!("{address}: {error}")),
         },
     }
@@ -141,17 +141,17 @@ fn call(address: &str, port: u16, started_at: f64) -> Call {
 
 fn get(address: &str, port: u16) -> std::io::Result<String> {
     let mut connection = TcpStream::connect((address, port))?;
-    connection.set_read_timeout(Some(REQUEST_TIME_MAX))?;
+    connection.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     let request = format!("GET / HTTP/1.1\r\nHost: {SERVICE}\r\nConnection: close\r\n\r\n");
     connection.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    connection.read_to_string(&mut response)?;
+    Ok(response)
 }
 
-impl Drop for ByName {
+impl Drop for DnsCaller {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             // If the thread has panicked, its message is already on stderr.
             let _ = thread.join();

@@ -7,7 +7,7 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command};
 
-use crate::callers::Ground;
+use crate::callers::TestEnv;
 use crate::instances::SERVICE;
 
 /// A running Envoy.
@@ -19,25 +19,25 @@ pub(crate) struct Edge {
 
 impl Edge {
     /// Starts an Envoy, and waits until it accepts connections.
-    pub(crate) fn start(ground: &Ground<'_>, name: &str) -> Self {
-        Edge::start_with(ground, name, &[SERVICE])
+    pub(crate) fn start(test_env: &TestEnv<'_>, name: &str) -> Self {
+        Edge::start_with(test_env, name, &[SERVICE])
     }
 
     /// As [`Edge::start`], with these further arguments of `trimtab xds bootstrap`.
-    pub(crate) fn start_with(ground: &Ground<'_>, name: &str, flags: &[&str]) -> Self {
+    pub(crate) fn start_with(test_env: &TestEnv<'_>, name: &str, flags: &[&str]) -> Self {
         let address = unused_address().to_string();
-        let process = run(ground, name, &address, flags);
+        let process = run(test_env, name, &address, flags);
         Edge::listening(address, process)
     }
 
     /// As [`Edge::start_with`], with a user's own listener, as in docs/guides/envoy.md.
-    pub(crate) fn with_own_listener(ground: &Ground<'_>, name: &str, flags: &[&str]) -> Self {
+    pub(crate) fn with_own_listener(test_env: &TestEnv<'_>, name: &str, flags: &[&str]) -> Self {
         let address = unused_address();
         let arguments = [&["xds", "bootstrap", "--for", "envoy"], flags].concat();
-        let printed = ground.registry.print(&arguments);
+        let printed = test_env.registry.stdout(&arguments);
         let mut bootstrap: Value = serde_json::from_str(&printed).expect("JSON");
         bootstrap["static_resources"]["listeners"] = json!([own_listener(address)]);
-        let process = envoy(ground, name, &bootstrap.to_string());
+        let process = envoy(test_env, name, &bootstrap.to_string());
         Edge::listening(address.to_string(), process)
     }
 
@@ -72,10 +72,10 @@ impl Edge {
 }
 
 /// Starts an Envoy that listens on `address`. Does not wait for it.
-pub(crate) fn run(ground: &Ground<'_>, name: &str, address: &str, flags: &[&str]) -> Process {
+pub(crate) fn run(test_env: &TestEnv<'_>, name: &str, address: &str, flags: &[&str]) -> Process {
     let arguments = ["xds", "bootstrap", "--for", "envoy", "--listen", address];
     let arguments = [&arguments, flags].concat();
-    envoy(ground, name, &ground.registry.print(&arguments))
+    envoy(test_env, name, &test_env.registry.stdout(&arguments))
 }
 
 fn own_listener(address: SocketAddr) -> Value {
@@ -99,10 +99,10 @@ fn own_listener(address: SocketAddr) -> Value {
     })
 }
 
-fn envoy(ground: &Ground<'_>, name: &str, bootstrap: &str) -> Process {
-    let path = ground.directory.join(format!("{name}.json"));
+fn envoy(test_env: &TestEnv<'_>, name: &str, bootstrap: &str) -> Process {
+    let path = test_env.directory.join(format!("{name}.json"));
     std::fs::write(&path, bootstrap).expect("written");
-    let mut envoy = command(&ground.installs.envoy);
+    let mut envoy = command(&test_env.installs.envoy);
     envoy.arg("--config-path").arg(path);
     // One worker thread, because the other clients run on the same two cores.
     envoy.args([
@@ -112,5 +112,5 @@ fn envoy(ground: &Ground<'_>, name: &str, bootstrap: &str) -> Process {
         "--log-level",
         "warning",
     ]);
-    Process::start(name, envoy, ground.directory, |_| {})
+    Process::start(name, envoy, test_env.directory, |_| {})
 }

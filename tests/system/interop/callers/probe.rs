@@ -11,9 +11,9 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::process::{Process, command, log_file};
 
 use crate::TRIMTAB;
-use crate::callers::ours::OnDemand;
+use crate::callers::native::NativeProbe;
 use crate::callers::program::{BOOTSTRAP_VARIABLE, bootstrap, compiled_probe};
-use crate::callers::{Edge, Ground, Kind};
+use crate::callers::{Edge, Kind, TestEnv};
 use crate::instances::SERVICE;
 use crate::requests::Call;
 use crate::table::Column;
@@ -22,7 +22,7 @@ const PYTHON: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../tests/system/interop/callers/probe.py"
 );
-const JAVA_SCRIPT: &str = concat!(
+const JAVASCRIPT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../tests/system/interop/callers/probe.js"
 );
@@ -59,7 +59,7 @@ pub(crate) struct Probe {
 }
 
 enum Client {
-    Ours(OnDemand),
+    Native(NativeProbe),
     /// Reads a line of JSON for each request, and prints one for each completed call.
     Program(Process),
 }
@@ -98,7 +98,7 @@ impl Request {
 
 impl Probe {
     /// Starts a probe. A gRPC client connects at its start, as those of the docs do.
-    pub(crate) fn start(kind: Kind, ground: &Ground<'_>, setup: &Setup<'_>) -> Self {
+    pub(crate) fn start(kind: Kind, test_env: &TestEnv<'_>, setup: &Setup<'_>) -> Self {
         static STARTED: AtomicUsize = AtomicUsize::new(0);
         let name = format!("{kind}-{}", STARTED.fetch_add(1, Ordering::Relaxed));
         let flags = setup.bootstrap_flags();
@@ -106,32 +106,32 @@ impl Probe {
         let start = |mut program: Command, bootstrap: Option<PathBuf>| {
             program.envs(bootstrap.map(|path| (BOOTSTRAP_VARIABLE, path)));
             if !setup.run_flags.is_empty() {
-                program = below_run(&program, &name, setup.run_flags);
+                program = under_run(&program, &name, setup.run_flags);
             }
-            program.stderr(log_file(&name, ground.directory));
+            program.stderr(log_file(&name, test_env.directory));
             Client::Program(Process::start_with_lines_and_stderr(&name, program))
         };
-        let mut python = command(&ground.installs.python);
+        let mut python = command(&test_env.installs.python);
         let mut edge = None;
         let client = match kind {
-            Kind::Crate => Client::Ours(OnDemand::start(ground.registry, setup)),
+            Kind::Crate => Client::Native(NativeProbe::start(test_env.registry, setup)),
             Kind::GrpcioWithKeepalive => panic!("only a steady caller has a keepalive"),
             Kind::Grpcio => {
                 python.args([PYTHON, &target]);
-                start(python, Some(bootstrap(ground, &name, &flags)))
+                start(python, Some(bootstrap(test_env, &name, &flags)))
             }
             Kind::GrpcJs => {
-                let mut node = command(&ground.installs.node);
-                node.args([JAVA_SCRIPT, &target]);
-                node.env("NODE_PATH", &ground.installs.node_path);
-                start(node, Some(bootstrap(ground, &name, &flags)))
+                let mut node = command(&test_env.installs.node);
+                node.args([JAVASCRIPT, &target]);
+                node.env("NODE_PATH", &test_env.installs.node_path);
+                start(node, Some(bootstrap(test_env, &name, &flags)))
             }
             Kind::GrpcGo | Kind::GrpcJava => {
-                start(compiled_probe(kind, ground, &name, setup), None)
+                start(compiled_probe(kind, test_env, &name, setup), None)
             }
             Kind::Envoy => {
                 let flags = [&flags, setup.envoy_flags].concat();
-                let edge = edge.insert(Edge::start_with(ground, &name, &flags));
+                let edge = edge.insert(Edge::start_with(test_env, &name, &flags));
                 python.args([PYTHON, edge.address(), setup.target]);
                 start(python, None)
             }
@@ -144,8 +144,12 @@ impl Probe {
         }
     }
 
-    pub(crate) fn start_each(kinds: &[Kind], ground: &Ground<'_>, setup: &Setup<'_>) -> Vec<Self> {
-        let start = |kind: &Kind| Probe::start(*kind, ground, setup);
+    pub(crate) fn start_each(
+        kinds: &[Kind],
+        test_env: &TestEnv<'_>,
+        setup: &Setup<'_>,
+    ) -> Vec<Self> {
+        let start = |kind: &Kind| Probe::start(*kind, test_env, setup);
         kinds.iter().map(start).collect()
     }
 
@@ -158,19 +162,19 @@ impl Probe {
         self.concurrent_requests(count, 1, request)
     }
 
-    /// Makes calls, of which `at_once` are in flight. Returns them in the order of their ends.
+    /// Makes calls, of which `concurrency` are in flight. Returns them in the order of their ends.
     pub(crate) fn concurrent_requests(
         &self,
         count: usize,
-        at_once: usize,
+        concurrency: usize,
         request: &Request,
     ) -> Vec<Call> {
-        let mut begun = iter::repeat_with(|| self.begin(request)).take(count);
-        let mut in_flight: VecDeque<_> = begun.by_ref().take(at_once).collect();
+        let mut started = iter::repeat_with(|| self.begin(request)).take(count);
+        let mut in_flight: VecDeque<_> = started.by_ref().take(concurrency).collect();
         let mut requests = Vec::new();
-        while let Some(next_end) = in_flight.pop_front() {
-            requests.push(next_end());
-            in_flight.extend(begun.next());
+        while let Some(next_completed) = in_flight.pop_front() {
+            requests.push(next_completed());
+            in_flight.extend(started.next());
         }
         requests
     }
@@ -178,9 +182,9 @@ impl Probe {
     /// Begins a call. The result waits until any call has ended.
     fn begin<'a>(&'a self, request: &'a Request) -> Box<dyn FnOnce() -> Call + 'a> {
         match &self.client {
-            Client::Ours(ours) => {
-                ours.begin(request);
-                Box::new(|| ours.next_end())
+            Client::Native(native) => {
+                native.begin(request);
+                Box::new(|| native.next_completed())
             }
             Client::Program(program) => {
                 program.send_line(&serde_json::to_string(request).expect("JSON"));
@@ -191,7 +195,7 @@ impl Probe {
 }
 
 /// The probe listens on no port, so its instance never becomes ready.
-fn below_run(program: &Command, name: &str, flags: &[&str]) -> Command {
+fn under_run(program: &Command, name: &str, flags: &[&str]) -> Command {
     let mut run = command(TRIMTAB);
     run.args(["run", "--start-timeout=10m", "--id", name])
         .args(flags);

@@ -6,7 +6,7 @@ use std::process::Command;
 use trimtab_tests::process::{Process, command};
 
 use crate::callers::probe::Setup;
-use crate::callers::{Ground, Kind, RATE};
+use crate::callers::{Kind, RATE, TestEnv};
 use crate::instances::SERVICE;
 use crate::requests::Requests;
 
@@ -19,7 +19,7 @@ const IMPATIENT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../tests/system/interop/callers/impatient.py"
 );
-const JAVA_SCRIPT: &str = concat!(
+const JAVASCRIPT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../tests/system/interop/callers/caller.js"
 );
@@ -31,9 +31,9 @@ pub(crate) const JVM_OPTIONS: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseS
 pub(super) const BOOTSTRAP_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP";
 
 /// Starts a Python caller that connects to the registry over xDS.
-pub(crate) fn grpcio(ground: &Ground<'_>, requests: &Requests) -> Process {
+pub(crate) fn grpcio(test_env: &TestEnv<'_>, requests: &Requests) -> Process {
     python(
-        ground,
+        test_env,
         "grpcio",
         &format!("xds:///{SERVICE}"),
         RATE,
@@ -42,8 +42,8 @@ pub(crate) fn grpcio(ground: &Ground<'_>, requests: &Requests) -> Process {
 }
 
 /// The same with gRPC's keepalive, which finds an instance that hangs.
-pub(crate) fn grpcio_with_keepalive(ground: &Ground<'_>, requests: &Requests) -> Process {
-    let mut python = command(&ground.installs.python);
+pub(crate) fn grpcio_with_keepalive(test_env: &TestEnv<'_>, requests: &Requests) -> Process {
+    let mut python = command(&test_env.installs.python);
     python.args([
         PYTHON,
         &format!("xds:///{SERVICE}"),
@@ -51,79 +51,79 @@ pub(crate) fn grpcio_with_keepalive(ground: &Ground<'_>, requests: &Requests) ->
         SERVICE,
     ]);
     python.env("KEEPALIVE", "1");
-    start(ground, "grpcio-with-keepalive", python, requests)
+    start(test_env, "grpcio-with-keepalive", python, requests)
 }
 
 /// Starts a Node.js caller that connects to the registry over xDS. `xds_client` is the package with
 /// its xDS client.
-pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, requests: &Requests) -> Process {
-    let mut node = command(&ground.installs.node);
+pub(crate) fn grpc_js(test_env: &TestEnv<'_>, xds_client: &str, requests: &Requests) -> Process {
+    let mut node = command(&test_env.installs.node);
     let rate = RATE.to_string();
-    node.args([JAVA_SCRIPT, &format!("xds:///{SERVICE}"), &rate, xds_client]);
-    node.env("NODE_PATH", &ground.installs.node_path);
-    start(ground, &xds_client.replace('/', "-"), node, requests)
+    node.args([JAVASCRIPT, &format!("xds:///{SERVICE}"), &rate, xds_client]);
+    node.env("NODE_PATH", &test_env.installs.node_path);
+    start(test_env, &xds_client.replace('/', "-"), node, requests)
 }
 
 /// The probe for Go or Java.
 pub(super) fn compiled_probe(
     kind: Kind,
-    ground: &Ground<'_>,
+    test_env: &TestEnv<'_>,
     name: &str,
     setup: &Setup<'_>,
 ) -> Command {
     let mut probe = if kind == Kind::GrpcGo {
-        command(ground.installs.go.join("probe"))
+        command(test_env.installs.go.join("probe"))
     } else {
         let mut java = command("java");
-        java.current_dir(&ground.installs.java);
+        java.current_dir(&test_env.installs.java);
         java.args(JVM_OPTIONS)
             .args(["-cp", "classes:lib/*", "Probe"]);
         java
     };
-    let servers = ground.registry.xds();
+    let servers = test_env.registry.xds();
     let mut flags = setup.bootstrap_flags();
     flags.extend(["--servers", &servers]);
     probe.arg(format!("xds:///{}", setup.target));
-    probe.env(BOOTSTRAP_VARIABLE, bootstrap(ground, name, &flags));
+    probe.env(BOOTSTRAP_VARIABLE, bootstrap(test_env, name, &flags));
     probe
 }
 
 /// Starts the Python caller. `target` is an `xds:` name, an address for gRPC, or a URL for
 /// HTTP/1.1. `rate` is the number of calls per second.
 pub(crate) fn python(
-    ground: &Ground<'_>,
+    test_env: &TestEnv<'_>,
     name: &str,
     target: &str,
     rate: u32,
     requests: &Requests,
 ) -> Process {
-    let mut python = command(&ground.installs.python);
+    let mut python = command(&test_env.installs.python);
     python.args([PYTHON, target, &rate.to_string(), SERVICE]);
-    start(ground, name, python, requests)
+    start(test_env, name, python, requests)
 }
 
 /// Starts a Python caller that gives up each call after a second.
-pub(crate) fn impatient(ground: &Ground<'_>, target: &str) -> Process {
-    let mut python = command(&ground.installs.python);
+pub(crate) fn impatient(test_env: &TestEnv<'_>, target: &str) -> Process {
+    let mut python = command(&test_env.installs.python);
     python.args([IMPATIENT, target]);
-    start(ground, "impatient", python, &Requests::default())
+    start(test_env, "impatient", python, &Requests::default())
 }
 
-fn start(ground: &Ground<'_>, name: &str, mut program: Command, requests: &Requests) -> Process {
-    program.env(BOOTSTRAP_VARIABLE, bootstrap(ground, name, &[]));
+fn start(test_env: &TestEnv<'_>, name: &str, mut program: Command, requests: &Requests) -> Process {
+    program.env(BOOTSTRAP_VARIABLE, bootstrap(test_env, name, &[]));
     let requests = requests.clone();
-    Process::start(name, program, ground.directory, move |line| {
+    Process::start(name, program, test_env.directory, move |line| {
         let call = serde_json::from_str(&line);
-        requests.note(call.unwrap_or_else(|error| panic!("{line:?}: {error}")));
+        requests.record(call.unwrap_or_else(|error| panic!("{line:?}: {error}")));
     })
 }
 
 /// Writes the output of `trimtab xds bootstrap` to a file, and returns its path.
-pub(super) fn bootstrap(ground: &Ground<'_>, name: &str, arguments: &[&str]) -> PathBuf {
-    let path = ground.directory.join(format!("{name}-bootstrap.json"));
-    let text = ground
+pub(super) fn bootstrap(test_env: &TestEnv<'_>, name: &str, arguments: &[&str]) -> PathBuf {
+    let path = test_env.directory.join(format!("{name}-bootstrap.json"));
+    let text = test_env
         .registry
-        .print(&[&["xds", "bootstrap"], arguments].concat());
+        .stdout(&[&["xds", "bootstrap"], arguments].concat());
     std::fs::write(&path, text).expect("written");
     path
 }

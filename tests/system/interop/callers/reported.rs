@@ -17,19 +17,19 @@ use trimtab_proto::v1::GetReplicaIdRequest;
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most};
 
-use crate::stage::Stage;
+use crate::fixture::Fixture;
 
 /// The reports about one service.
-pub(crate) struct Reported {
+pub(crate) struct LoadReports {
     runtime: Handle,
     replica: PeerClient<Channel>,
     request: QueryRequest,
 }
 
-impl Reported {
-    pub(crate) fn new(stage: &Stage, service: &str) -> Self {
-        let runtime = stage.console.runtime.handle().clone();
-        let address = format!("http://{}", stage.registry.endpoints());
+impl LoadReports {
+    pub(crate) fn new(fixture: &Fixture, service: &str) -> Self {
+        let runtime = fixture.admin.runtime.handle().clone();
+        let address = format!("http://{}", fixture.registry.endpoints());
         let endpoint = Endpoint::from_shared(address).expect("the address of one replica");
         let channel = runtime.block_on(endpoint.connect()).expect("connected");
         let mut cluster = ClusterClient::new(channel.clone());
@@ -43,7 +43,7 @@ impl Reported {
                 table: TablePeriod::Total.into(),
             })),
         };
-        Reported {
+        LoadReports {
             runtime,
             replica: PeerClient::new(channel),
             request,
@@ -67,8 +67,8 @@ impl Reported {
 
     fn find(&self, group: &str, instance: &str) -> LoadTotals {
         let mut replica = self.replica.clone();
-        let answer = self.runtime.block_on(replica.query(self.request.clone()));
-        let Some(Answer::Load(load)) = answer.expect("an answer").into_inner().answer else {
+        let response = self.runtime.block_on(replica.query(self.request.clone()));
+        let Some(Answer::Load(load)) = response.expect("an answer").into_inner().answer else {
             panic!("the answer has no totals")
         };
         let mut rows = load
@@ -85,7 +85,11 @@ impl Reported {
 /// # Panics
 /// After [`WAIT_TIMEOUT`], with both values.
 #[track_caller]
-pub(crate) fn assert_becomes<T: Debug + PartialEq>(what: &str, expected: &T, read: impl Fn() -> T) {
+pub(crate) fn assert_eventually_eq<T: Debug + PartialEq>(
+    what: &str,
+    expected: &T,
+    read: impl Fn() -> T,
+) {
     if wait_at_most(WAIT_TIMEOUT, || (read() == *expected).then_some(())).is_none() {
         assert_eq!(read(), *expected, "{what}");
     }

@@ -10,26 +10,26 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most};
 use trimtab_tests::process::Process;
 
 use crate::callers::probe::{Request, Setup};
-use crate::callers::{Ground, Kind, RATE, program};
+use crate::callers::{Kind, RATE, TestEnv, program};
 use crate::requests::Requests;
 
 const IN_FLIGHT_MAX: usize = 256;
 
 /// A running caller. When this is dropped, it waits for its calls, and panics if one does not end.
-pub(super) struct Steady {
+pub(super) struct SteadyCaller {
     kind: Kind,
     in_flight: Arc<AtomicUsize>,
     stop: Sender<()>,
     thread: Option<JoinHandle<Process>>,
 }
 
-pub(super) fn start(kind: Kind, ground: &Ground<'_>, requests: &Requests) -> Steady {
+pub(super) fn start(kind: Kind, test_env: &TestEnv<'_>, requests: &Requests) -> SteadyCaller {
     let name = kind.to_string();
-    let probe = program::compiled_probe(kind, ground, &name, &Setup::default());
+    let probe = program::compiled_probe(kind, test_env, &name, &Setup::default());
     let in_flight = Arc::new(AtomicUsize::new(0));
     let (requests, count) = (requests.clone(), Arc::clone(&in_flight));
-    let probe = Process::start(&name, probe, ground.directory, move |line| {
-        requests.note(serde_json::from_str(&line).expect("a call"));
+    let probe = Process::start(&name, probe, test_env.directory, move |line| {
+        requests.record(serde_json::from_str(&line).expect("a call"));
         count.fetch_sub(1, Ordering::SeqCst);
     });
     let (stop, stopped) = channel();
@@ -45,7 +45,7 @@ pub(super) fn start(kind: Kind, ground: &Ground<'_>, requests: &Requests) -> Ste
         }
         probe
     });
-    Steady {
+    SteadyCaller {
         kind,
         in_flight,
         stop,
@@ -53,7 +53,7 @@ pub(super) fn start(kind: Kind, ground: &Ground<'_>, requests: &Requests) -> Ste
     }
 }
 
-impl Drop for Steady {
+impl Drop for SteadyCaller {
     fn drop(&mut self) {
         let _has_ended = self.stop.send(());
         let _probe = self.thread.take().map(JoinHandle::join);

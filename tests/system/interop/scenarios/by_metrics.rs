@@ -11,20 +11,20 @@ use trimtab_tests::process::{Process, command};
 use super::verdicts::{assert_rolled_back, roll_out};
 use crate::TRIMTAB;
 use crate::callers::probe::{Probe, Request, Setup};
-use crate::callers::reported::assert_becomes;
+use crate::callers::reported::assert_eventually_eq;
 use crate::callers::{Kind, plain};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 
 const COUNTER: &str = r#"orders_total{result="declined"}"#;
 const FROM_METRICS: &str = "from the metrics of the instances";
 
 /// Callers by DNS report nothing, so the metrics are the only evidence.
 pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
-    let stage = Stage::single(directory);
-    let (_v1, address) = start_shop(&stage, installs, "v1", ["http", "works"]);
-    let _v2 = start_shop(&stage, installs, "v2", ["http", "fails"]);
+    let fixture = Fixture::single(directory);
+    let (_v1, address) = start_shop(&fixture, installs, "v1", ["http", "works"]);
+    let _v2 = start_shop(&fixture, installs, "v2", ["http", "fails"]);
 
     let request = "GET /orders/7 HTTP/1.1\r\nhost: shop\r\n\r\n";
     for _ in 0..30 {
@@ -36,9 +36,9 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
         ("outgoing HTTP calls", "60"),
         (COUNTER, "10"),
     ];
-    assert_found(&stage, counts);
+    assert_found(&fixture, counts);
     // It ends with an error, because the service has no caller yet.
-    let screen = stage
+    let screen = fixture
         .registry
         .run(&["check", SERVICE, "--instance", "v1"])
         .stdout;
@@ -50,27 +50,27 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
     let mut caller = command(installs.shop.join("shop"));
     caller.args([
         "call",
-        stage.registry.port(1, "dns"),
+        fixture.registry.port(1, "dns"),
         &PORT.to_string(),
         SERVICE,
     ]);
     let _caller = Process::start("by-dns", caller, directory, |_| {});
-    let reason = assert_rolled_back(&stage);
+    let reason = assert_rolled_back(&fixture);
     assert!(reason.ends_with(FROM_METRICS), "{reason}");
 }
 
 /// gRPC clients report calls and failures, and the metrics add the latencies.
 pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    let _shops = ["v1", "v2"].map(|group| start_shop(&stage, installs, group, ["grpc", "works"]));
+    let mut fixture = Fixture::single(directory);
+    let _shops = ["v1", "v2"].map(|group| start_shop(&fixture, installs, group, ["grpc", "works"]));
 
-    let probe = Probe::start(Kind::Grpcio, &stage.ground(installs), &Setup::default());
+    let probe = Probe::start(Kind::Grpcio, &fixture.test_env(installs), &Setup::default());
     probe.requests(30, &Request::default());
-    assert_found(&stage, [("served calls", "30"), ("routes", "1")]);
+    assert_found(&fixture, [("served calls", "30"), ("routes", "1")]);
     drop(probe);
 
-    stage.call(&[Kind::Grpcio], installs);
-    let rollout = roll_out(&stage, "10s");
+    fixture.call(&[Kind::Grpcio], installs);
+    let rollout = roll_out(&fixture, "10s");
     assert_eq!(rollout.state(), RolloutState::Completed, "{rollout:?}");
     let signals = &rollout.targets[0]
         .analysis
@@ -95,10 +95,10 @@ pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
 /// Starts `shop.go` as the only instance of a group, and returns it with its address. Its id is the
 /// name of the group.
 fn start_shop(
-    stage: &Stage,
+    fixture: &Fixture,
     installs: &Installs,
     group: &str,
-    [protocol, behaviour]: [&str; 2],
+    [protocol, behavior]: [&str; 2],
 ) -> (Process, String) {
     let host = unused_address().ip();
     let [address, other] = [PORT, PORT + 1].map(|port| format!("{host}:{port}"));
@@ -106,27 +106,27 @@ fn start_shop(
     run.args(["run", "--service", SERVICE, "--group", group, "--id", group]);
     run.args(["--address", &address]);
     run.args(["--metrics", &format!(":{}/metrics", PORT + 1)]);
-    run.args(["--endpoints", &stage.registry.endpoints(), "--"]);
+    run.args(["--endpoints", &fixture.registry.endpoints(), "--"]);
     run.arg(installs.shop.join("shop"));
-    run.args([protocol, &address, &other, behaviour]);
-    let process = Process::start(group, run, stage.ground(installs).directory, |_| {});
+    run.args([protocol, &address, &other, behavior]);
+    let process = Process::start(group, run, fixture.test_env(installs).directory, |_| {});
     let wait = ["wait", SERVICE, group, "--timeout=1m"];
-    stage.registry.print(&wait);
+    fixture.registry.stdout(&wait);
     (process, address)
 }
 
 /// Asserts the values that `check` finds at v1. An exporter counts a call shortly after
 /// its response.
 #[track_caller]
-fn assert_found<const N: usize>(stage: &Stage, expected: [(&str, &str); N]) {
+fn assert_found<const N: usize>(fixture: &Fixture, expected: [(&str, &str); N]) {
     let expected = BTreeMap::from(expected.map(|(name, value)| (name, Value::from(value))));
-    assert_becomes("the metrics of v1", &expected, || {
+    assert_eventually_eq("the metrics of v1", &expected, || {
         let inspect = ["check", SERVICE, "--instance", "v1"];
         let counter = format!("must-not-rise={COUNTER}");
         let flags = ["--counter", &counter, "--output=json", "--timeout=1m"];
-        let printed = stage.registry.run(&[inspect, flags].concat()).stdout;
-        let answer: Value = serde_json::from_str(&printed).expect("JSON");
-        let metrics = answer["metrics"]["metrics"].as_array().expect("metrics");
+        let printed = fixture.registry.run(&[inspect, flags].concat()).stdout;
+        let response: Value = serde_json::from_str(&printed).expect("JSON");
+        let metrics = response["metrics"]["metrics"].as_array().expect("metrics");
         let found = |name| metrics.iter().find(|metric| metric["name"] == name);
         let names = expected.keys().copied();
         names

@@ -4,25 +4,25 @@ use std::path::Path;
 
 use crate::callers::Kind;
 use crate::callers::probe::{Probe, Request, Setup};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
-use crate::stage::Stage;
 use crate::table::{self, Cell};
 
 const REQUESTS: usize = 10;
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "v1-1");
-    stage.add("v2", "v2-1");
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "v1-1");
+    fixture.add("v2", "v2-1");
     let setup = Setup {
         target: "v2.catalog",
         envoy_flags: &["--group-names"],
         ..Setup::default()
     };
-    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &setup);
+    let probes = Probe::start_each(&Kind::CLIENTS, &fixture.test_env(installs), &setup);
     table::row("calls to a dark release by its name", &probes, |probe| {
         let requests = probe.requests(REQUESTS, &Request::default());
         let hits = requests.iter().filter(|call| call.is_to("v2")).count();
-        Cell::judged(format!("{hits} of {REQUESTS}"), hits == REQUESTS)
+        Cell::new(format!("{hits} of {REQUESTS}"), hits == REQUESTS)
     });
 }

@@ -7,22 +7,22 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::callers::probe::{Probe, Request, Setup};
 use crate::callers::{Kind, plain};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 use crate::table::{self, Cell};
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "v1-1");
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "v1-1");
     let probes = Kind::CLIENTS.map(|kind| {
         let setup = Setup {
             part_of: Some(&format!("shop/{kind:?}")),
             ..Setup::default()
         };
-        Probe::start(kind, &stage.ground(installs), &setup)
+        Probe::start(kind, &fixture.test_env(installs), &setup)
     });
-    let http = stage.registry.port(1, "http");
+    let http = fixture.registry.port(1, "http");
     table::row("names its own service and release", &probes, |probe| {
         let group = format!("{:?}", probe.kind);
         wait_until(&format!("the calls of shop {group}"), || {
@@ -33,7 +33,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
                 all.find(|own| own["caller_service"] == "shop" && own["caller_group"] == group)?;
             (own["service"] == SERVICE && own["requests"] != 0 && own["errors"] == 0).then_some(())
         });
-        Cell::judged("yes".to_owned(), true)
+        Cell::new("yes".to_owned(), true)
     });
 }
 

@@ -7,8 +7,8 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 
 use crate::callers::{Edge, plain};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
-use crate::stage::Stage;
 
 /// Each host, with its outcome without and with `--group-names`.
 const HOSTS: [(&str, &str, &str); 11] = [
@@ -25,15 +25,15 @@ const HOSTS: [(&str, &str, &str); 11] = [
     ("cart.trimtab", "404", "404"),
 ];
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "a");
-    stage.add("v2", "b");
-    let ground = stage.ground(installs);
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "a");
+    fixture.add("v2", "b");
+    let test_env = fixture.test_env(installs);
     let flags = ["catalog", "--host", "public.catalog", "--group-names"];
-    let closed = Edge::start_with(&ground, "closed", &flags[..3]);
-    let open = Edge::start_with(&ground, "open", &flags);
-    let own = Edge::with_own_listener(&ground, "own", &flags);
+    let closed = Edge::start_with(&test_env, "closed", &flags[..3]);
+    let open = Edge::start_with(&test_env, "open", &flags);
+    let own = Edge::with_own_listener(&test_env, "own", &flags);
     for (host, without, with) in HOSTS {
         let outcomes =
             [&closed, &open, &own].map(|edge| plain::get(edge.address(), host, &[]).outcome());
@@ -42,13 +42,13 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 }
 
 pub(crate) fn gateway(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "a");
-    let ground = stage.ground(installs);
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "a");
+    let test_env = fixture.test_env(installs);
     let decide = |verb, namespace| {
-        ground
+        test_env
             .registry
-            .print(&["source", verb, "catalog", namespace])
+            .stdout(&["source", verb, "catalog", namespace])
     };
     decide("allow", "west/catalog");
     let ingress = unused_address().to_string();
@@ -58,7 +58,7 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
         "--ingress-listen",
         &ingress,
     ];
-    let gateway = Edge::start_with(&ground, "gateway", &flags);
+    let gateway = Edge::start_with(&test_env, "gateway", &flags);
     let get = |host| plain::get(gateway.address(), host, &[]).outcome();
     let wait_for =
         |outcome: &str| wait_until(outcome, || (get("catalog") == outcome).then_some(()));
@@ -99,8 +99,10 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
     }
 
     // The gateway finds the release of a caller by the address from which it connects.
-    let _pod = ground.registry.register("web", "v7", "pod", "127.0.0.1:1");
-    let http = ground.registry.port(1, "http");
+    let _pod = test_env
+        .registry
+        .register("web", "v7", "pod", "127.0.0.1:1");
+    let http = test_env.registry.port(1, "http");
     wait_until("the calls of web v7", || {
         assert_eq!(get("catalog"), "v1");
         let map = super::dependencies::map(http);

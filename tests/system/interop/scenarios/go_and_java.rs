@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command, log_file};
-use trimtab_tests::proxy::Slowness;
+use trimtab_tests::proxy::Throttle;
 
 use crate::TRIMTAB;
-use crate::callers::{Caller, Ground, Kind};
+use crate::callers::{Caller, Kind, TestEnv};
+use crate::fixture::{Fixture, harness};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::requests::{Call, now};
 use crate::scenarios::conformance::failures;
-use crate::stage::{Stage, harness};
 
 const KINDS: [Kind; 2] = [Kind::GrpcGo, Kind::GrpcJava];
 
@@ -23,18 +23,18 @@ const REQUESTS: usize = 75;
 
 pub(crate) fn without_tls(installs: &Installs, directory: &Path) {
     let registry = harness(1, directory).spawn(TRIMTAB);
-    let ground = Ground {
+    let test_env = TestEnv {
         installs,
         registry: &registry,
         directory,
     };
     let what = "failed in 20 rules, canaries, switches, drains and rollbacks";
-    try_releases(what, &ground, 20, Path::new(""));
+    try_releases(what, &test_env, 20, Path::new(""));
 }
 
 pub(crate) fn with_tls(installs: &Installs, directory: &Path) {
     let registry = harness(1, directory).tls().spawn(TRIMTAB);
-    let ground = Ground {
+    let test_env = TestEnv {
         installs,
         registry: &registry,
         directory,
@@ -42,41 +42,41 @@ pub(crate) fn with_tls(installs: &Installs, directory: &Path) {
     let what = "TLS: failed in 5 rules, canaries, switches, drains and rollbacks";
     try_releases(
         what,
-        &ground,
+        &test_env,
         5,
-        &registry.certificates().of("service/catalog"),
+        &registry.certificates().dir_for("service/catalog"),
     );
 }
 
 /// The first bytes of a caller arrive long after it has connected, as from a JVM without CPU time.
 pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "v1-1");
-    stage.registry.balance_xds(Slowness {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "v1-1");
+    fixture.registry.balance_xds(Throttle {
         handshake: Duration::from_secs(8),
         bytes_per_second: None,
     });
-    stage.call(&[Kind::GrpcJava], installs);
+    fixture.call(&[Kind::GrpcJava], installs);
     wait_until("the report of these calls", || {
-        (stage.console.status()?.group("v1")?.requests > 0).then_some(())
+        (fixture.admin.status()?.group("v1")?.requests > 0).then_some(())
     });
 }
 
 /// `tls`: the certificate of the instances, or an empty path.
-fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
-    let mut instances = Vec::from(start_release(ground, "v0", tls));
+fn try_releases(what: &str, test_env: &TestEnv<'_>, releases: usize, tls: &Path) {
+    let mut instances = Vec::from(start_release(test_env, "v0", tls));
     let installs = &Installs {
-        go: ground.installs.go_1_85.clone(),
-        ..ground.installs.clone()
+        go: test_env.installs.go_1_85.clone(),
+        ..test_env.installs.clone()
     };
     let older_go = Caller::start(
         Kind::GrpcGo,
-        &Ground {
+        &TestEnv {
             installs,
-            ..*ground
+            ..*test_env
         },
     );
-    let callers = KINDS.map(|kind| Caller::start(kind, ground));
+    let callers = KINDS.map(|kind| Caller::start(kind, test_env));
     let follow = |what: &str, is_wanted: &dyn Fn(&Call) -> bool| {
         let since = now();
         for caller in callers.iter().chain([&older_go]) {
@@ -87,9 +87,9 @@ fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
         }
     };
     let change = |line: &str, is_wanted: &dyn Fn(&Call) -> bool| {
-        ground
+        test_env
             .registry
-            .print(&Vec::from_iter(line.split(' ').chain(["--wait"])));
+            .stdout(&Vec::from_iter(line.split(' ').chain(["--wait"])));
         follow(line, is_wanted);
     };
     let is_old = |call: &Call| call.is_to("v0");
@@ -97,9 +97,9 @@ fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
     // Only now: a JVM needs several seconds of CPU time for its first call.
     let mut busy = command("sh");
     busy.args(["-c", "while :; do :; done"]);
-    let _busy = Process::start("busy", busy, ground.directory, drop);
+    let _busy = Process::start("busy", busy, test_env.directory, drop);
     for group in (1..=releases).map(|number| format!("v{number}")) {
-        instances.extend(start_release(ground, &group, tls));
+        instances.extend(start_release(test_env, &group, tls));
         let is_new = |call: &Call| call.is_to(&group);
         let is_second = |call: &Call| call.instance == Some(format!("{group}-2"));
         change(
@@ -119,15 +119,15 @@ fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
 }
 
 /// Starts two instances, and waits until they are registered.
-fn start_release(ground: &Ground<'_>, group: &str, tls: &Path) -> [Process; 2] {
+fn start_release(test_env: &TestEnv<'_>, group: &str, tls: &Path) -> [Process; 2] {
     [1, 2].map(|number| {
         let id = format!("{group}-{number}");
         let mut instance = command(TRIMTAB);
         instance
             .args(["demo", "server", SERVICE, group, &id, "--tls"])
             .arg(tls);
-        instance.args(["--endpoints", &ground.registry.endpoints()]);
-        instance.stderr(log_file(&id, ground.directory));
+        instance.args(["--endpoints", &test_env.registry.endpoints()]);
+        instance.stderr(log_file(&id, test_env.directory));
         let instance = Process::start_with_lines_and_stderr(&id, instance);
         instance.line();
         instance

@@ -5,27 +5,27 @@ use std::path::Path;
 use trimtab_tests::eventually::wait_until;
 
 use crate::binomial_test::is_plausible;
-use crate::callers::{GRPC_JS_XDS, GRPC_JS_XDS_1_14_0, Ground, program};
+use crate::callers::{GRPC_JS_XDS, GRPC_JS_XDS_1_14_0, TestEnv, program};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::requests::Requests;
-use crate::stage::Stage;
 
 /// The number of calls that are checked for each version of the Node.js client.
 const REQUESTS: usize = 1_000;
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "v1-1");
-    stage.add("v2", "v2-1");
-    stage.console.weights(&[("v1", 50), ("v2", 50)]);
-    let ground = Ground {
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "v1-1");
+    fixture.add("v2", "v2-1");
+    fixture.admin.weights(&[("v1", 50), ("v2", 50)]);
+    let test_env = TestEnv {
         installs,
-        registry: &stage.registry,
+        registry: &fixture.registry,
         directory,
     };
     for client in [GRPC_JS_XDS_1_14_0, GRPC_JS_XDS] {
         let requests = Requests::default();
-        let _running = program::grpc_js(&ground, client, &requests);
+        let _running = program::grpc_js(&test_env, client, &requests);
         let newest = wait_until(client, || requests.newest(REQUESTS, 0.0));
         let failure = newest.iter().find_map(|call| call.error.as_ref());
         assert!(failure.is_none(), "{client}: {failure:?}");

@@ -10,15 +10,15 @@ use trimtab_proto::requests::{Outcome, Status};
 use trimtab_proto::v1::{AlarmKind, DescribeResponse, RequestCount};
 use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
 
-use crate::callers::reported::{Reported, assert_becomes};
+use crate::callers::reported::{LoadReports, assert_eventually_eq};
 use crate::callers::{Edge, Kind};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
-use crate::scripted::{Answer, Caller, Fault, Instance, instance};
-use crate::stage::Stage;
+use crate::scripted::{Caller, Fault, Instance, ResponseSpec, instance};
 use crate::table::{self, Cell, Column};
 
 /// A call that is given up at once has waited far less than this latency.
-const USUAL: Answer = Answer {
+const TYPICAL_LATENCY: ResponseSpec = ResponseSpec {
     status: 200,
     latency: Duration::from_millis(700),
     bytes: 10,
@@ -61,7 +61,7 @@ const REQUESTS: [(&str, u16, Option<Fault>, &str); 8] = [
 ];
 
 /// One kind of caller, with a service of its own. v1 has all calls.
-struct Side<'a> {
+struct Subject<'a> {
     kind: Kind,
     service: &'static str,
     /// Without details, Envoy reports all calls under the method "other".
@@ -69,125 +69,126 @@ struct Side<'a> {
     caller: Caller,
     v1: Instance,
     _v2: Instance,
-    reported: Reported,
-    stage: &'a Stage,
+    reported: LoadReports,
+    fixture: &'a Fixture,
 }
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let stage = Stage::single(directory);
-    let runtime = &stage.console.runtime;
-    let _here = runtime.enter();
-    let client = Client::new(&stage.registry.endpoints()).expect("a client");
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let fixture = Fixture::single(directory);
+    let runtime = &fixture.admin.runtime;
+    let _guard = runtime.enter();
+    let client = Client::new(&fixture.registry.endpoints()).expect("a client");
     let services = [
         (Kind::Crate, "by-crate"),
         (Kind::Envoy, "by-envoy"),
         (Kind::Envoy, "idle"),
     ];
-    let mut sides = services.map(|(kind, service)| Side {
+    let mut subjects = services.map(|(kind, service)| Subject {
         kind,
         service,
         has_details: service != "idle",
         caller: Caller::new(&client, None),
         v1: runtime.block_on(instance(&client, service, "v1")),
         _v2: runtime.block_on(instance(&client, service, "v2")),
-        reported: Reported::new(&stage, service),
-        stage: &stage,
+        reported: LoadReports::new(&fixture, service),
+        fixture: &fixture,
     });
     // Envoy reports details while two groups have weight. The share of v3 goes to v1.
     let v3 = runtime.block_on(instance(&client, "by-envoy", "v3"));
-    stage
+    fixture
         .registry
-        .print(&["shift", "by-envoy", "v1=99%", "v3=1%"]);
+        .stdout(&["shift", "by-envoy", "v1=99%", "v3=1%"]);
     let drain = ["instance", "drain", "by-envoy", v3.id()];
-    stage.registry.print(&drain);
+    fixture.registry.stdout(&drain);
     let flags = ["--static-listener", "--keep-bucket-header"];
-    let edge = Edge::start_with(&stage.ground(installs), "edge", &flags);
-    for side in &mut sides[1..] {
-        side.caller = Caller::new(&client, Some(&edge));
+    let edge = Edge::start_with(&fixture.test_env(installs), "edge", &flags);
+    for subject in &mut subjects[1..] {
+        subject.caller = Caller::new(&client, Some(&edge));
     }
-    let (idle, sides) = sides.split_last().expect("three sides");
+    let (idle, subjects) = subjects.split_last().expect("three sides");
     thread::scope(|scope| {
         scope.spawn(|| without_details(idle));
-        with_details(sides);
+        with_details(subjects);
     });
 }
 
-fn with_details(sides: &[Side<'_>]) {
+fn with_details(subjects: &[Subject<'_>]) {
     // A scanner comes first. The real method must still get a name.
-    scan(&sides[1]);
-    table::row("report of a success", sides, success);
-    table::row("report of a call with a bucket", sides, sticky_success);
-    table::row("report of a body that stalls", sides, stalled_bodies);
+    scan(&subjects[1]);
+    table::row("report of a success", subjects, success);
+    table::row("report of a call with a bucket", subjects, sticky_success);
+    table::row("report of a body that stalls", subjects, stalled_bodies);
     for (what, status, fault, expected) in REQUESTS {
         let what = format!("report of {what}");
-        table::row(&what, sides, |side| {
-            one_request(side, (status, fault), expected)
+        table::row(&what, subjects, |subject| {
+            one_request(subject, (status, fault), expected)
         });
     }
     let what = "a rule sends calls to a release that fails: it raises an alarm";
-    table::row(what, sides, failures_by_rule);
+    table::row(what, subjects, failures_by_rule);
 }
 
 /// Envoy finds the same statuses without its Lua filter. An alarm switches that filter on.
-fn without_details(side: &Side<'_>) {
-    scan(side);
+fn without_details(subject: &Subject<'_>) {
+    scan(subject);
     for _ in 0..20 {
-        side.begin(PATH, USUAL, &[]);
+        subject.begin(PATH, TYPICAL_LATENCY, &[]);
     }
     let has_successes = |counts: &[RequestCount]| {
         counts
             .iter()
             .any(|count| (count.status, count.requests) == (0, 20))
     };
-    side.judge("20 calls", has_successes)
-        .assert_held("successes");
-    let methods = side.reported.group("v1").methods;
+    subject
+        .evaluate("20 calls", has_successes)
+        .assert_passed("successes");
+    let methods = subject.reported.group("v1").methods;
     assert!(
         methods.iter().all(|requests| requests.method == "other"),
         "{methods:?}"
     );
     for (what, status, fault, expected) in REQUESTS {
-        one_request(side, (status, fault), expected).assert_held(what);
+        one_request(subject, (status, fault), expected).assert_passed(what);
     }
-    failures_by_rule(side).assert_held("the method in the status");
+    failures_by_rule(subject).assert_passed("the method in the status");
 }
 
 /// Requests 200 paths that do not exist, and a page as if it were a gRPC method.
-fn scan(side: &Side<'_>) {
+fn scan(subject: &Subject<'_>) {
     let visit = |path: &str, status, content_type| {
-        let answer = Answer {
+        let response = ResponseSpec {
             status,
             latency: Duration::ZERO,
-            ..USUAL
+            ..TYPICAL_LATENCY
         };
-        side.call(path, answer, &[("content-type", content_type)]);
+        subject.call(path, response, &[("content-type", content_type)]);
     };
     for index in 0..400 {
         let path = format!("/a{}/b{}", index / 40, index / 2 % 20);
         visit(&path, 404, "text/plain");
     }
     visit("/", 200, "application/grpc");
-    assert_becomes("the calls of the scanner, none failed", &(401, 0), || {
-        let totals = side.reported.totals("v1");
+    assert_eventually_eq("the calls of the scanner, none failed", &(401, 0), || {
+        let totals = subject.reported.totals("v1");
         (totals.requests, totals.errors)
     });
 }
 
-fn success(side: &Side<'_>) -> Cell {
+fn success(subject: &Subject<'_>) -> Cell {
     // Envoy names a method from its second request on.
-    let refused = Answer {
+    let rejected = ResponseSpec {
         status: 400,
         latency: Duration::ZERO,
-        ..USUAL
+        ..TYPICAL_LATENCY
     };
-    side.call(PATH, refused, &[]);
+    subject.call(PATH, rejected, &[]);
     for _ in 0..20 {
-        side.begin(PATH, USUAL, &[]);
+        subject.begin(PATH, TYPICAL_LATENCY, &[]);
     }
     // A busy machine can only add to the latency.
-    let micros_min = 20 * USUAL.latency.as_micros() as u64;
-    side.judge("with its latency and size", |counts| {
-        let timed: u64 = side.reported.totals("v1").latency_buckets.iter().sum();
+    let micros_min = 20 * TYPICAL_LATENCY.latency.as_micros() as u64;
+    subject.evaluate("with its latency and size", |counts| {
+        let timed: u64 = subject.reported.totals("v1").latency_buckets.iter().sum();
         let is_expected = |count: &RequestCount| {
             (count.status, count.bucket_set) == (Status::OK.number(), None)
                 && (count.requests, count.response_bytes) == (20, 200)
@@ -197,76 +198,80 @@ fn success(side: &Side<'_>) -> Cell {
     })
 }
 
-fn sticky_success(side: &Side<'_>) -> Cell {
-    side.call(PATH, USUAL, &[("trimtab-bucket", "1237")]);
-    side.judge("with its set of users", |counts| {
+fn sticky_success(subject: &Subject<'_>) -> Cell {
+    subject.call(PATH, TYPICAL_LATENCY, &[("trimtab-bucket", "1237")]);
+    subject.evaluate("with its set of users", |counts| {
         let is_expected = |count: &RequestCount| (count.requests, count.bucket_set) == (1, Some(7));
-        counts.iter().any(is_expected) && side.reported.totals("v1").sticky_requests == 1
+        counts.iter().any(is_expected) && subject.reported.totals("v1").sticky_requests == 1
     })
 }
 
-fn stalled_bodies(side: &Side<'_>) -> Cell {
-    let stalls = Answer {
+fn stalled_bodies(subject: &Subject<'_>) -> Cell {
+    let stalls = ResponseSpec {
         fault: Some(Fault::Stalls),
-        ..USUAL
+        ..TYPICAL_LATENCY
     };
-    let time = || side.reported.totals("v1").in_flight_millis;
+    let time = || subject.reported.totals("v1").in_flight_millis;
     let before = time();
-    let requests = [(); 3].map(|()| side.begin("/stream", stalls, &[]));
-    side.until("three calls in flight", |status| {
+    let requests = [(); 3].map(|()| subject.begin("/stream", stalls, &[]));
+    subject.until("three calls in flight", |status| {
         status.group("v1").is_some_and(|group| group.in_flight == 3)
     });
     // A report adds a second for each open call.
     let is_timed = wait_at_most(WAIT_TIMEOUT, || (time() >= before + 3_000).then_some(()));
     requests.iter().for_each(JoinHandle::abort);
-    Cell::judged("in flight".to_owned(), is_timed.is_some())
+    Cell::new("in flight".to_owned(), is_timed.is_some())
 }
 
-fn one_request(side: &Side<'_>, (status, fault): (u16, Option<Fault>), expected: &str) -> Cell {
-    let answer = Answer {
+fn one_request(
+    subject: &Subject<'_>,
+    (status, fault): (u16, Option<Fault>),
+    expected: &str,
+) -> Cell {
+    let response = ResponseSpec {
         status,
         fault,
         latency: Duration::ZERO,
-        ..USUAL
+        ..TYPICAL_LATENCY
     };
-    if (side.kind, answer.fault) == (Kind::Crate, Some(Fault::GrpcWeb)) {
-        return Cell::cannot("reads only headers");
+    if (subject.kind, response.fault) == (Kind::Crate, Some(Fault::GrpcWeb)) {
+        return Cell::unsupported("reads only headers");
     }
     let requests = |counts: &[RequestCount]| counts.iter().map(|count| count.requests).sum::<u64>();
-    let (reported_before, requests_before) = (requests(&side.counts()), side.v1.requests());
+    let (reported_before, requests_before) = (requests(&subject.counts()), subject.v1.requests());
     // Without details, Envoy reads a body only if the request is gRPC-web too.
-    let is_web = fault == Some(Fault::GrpcWeb) && !side.has_details;
+    let is_web = fault == Some(Fault::GrpcWeb) && !subject.has_details;
     let headers = Vec::from_iter(is_web.then_some(("content-type", "application/grpc-web")));
-    let call = side.begin(PATH, answer, &headers);
+    let call = subject.begin(PATH, response, &headers);
     if expected == "cancelled" {
         wait_until("the request at its instance", || {
-            (side.v1.requests() > requests_before).then_some(())
+            (subject.v1.requests() > requests_before).then_some(())
         });
         call.abort();
     }
-    side.judge(expected, |counts| {
+    subject.evaluate(expected, |counts| {
         let is_expected = |count: &RequestCount| count.requests == 1 && describe(count) == expected;
         requests(counts) == reported_before + 1 && counts.iter().any(is_expected)
     })
 }
 
-fn failures_by_rule(side: &Side<'_>) -> Cell {
-    let registry = &side.stage.registry;
+fn failures_by_rule(subject: &Subject<'_>) -> Cell {
+    let registry = &subject.fixture.registry;
     let rule = ["--to=v2", "--path-prefix=/api/", "--wait"];
-    registry.print(&[&["rules", side.service][..], &rule].concat());
-    let fails = Answer {
+    registry.stdout(&[&["rules", subject.service][..], &rule].concat());
+    let fails = ResponseSpec {
         status: 500,
-        ..USUAL
+        ..TYPICAL_LATENCY
     };
-    let call = || (0..30).for_each(|_| drop(side.begin("/api/cart", fails, &[])));
+    let call = || (0..30).for_each(|_| drop(subject.begin("/api/cart", fails, &[])));
     // Without details, the first calls only raise the alarm.
     let is_named = wait_at_most(WAIT_TIMEOUT, || {
         call();
-        side.call("/api/cart", fails, &[]);
-        let screen = registry.print(&["status", side.service]);
+        subject.call("/api/cart", fails, &[]);
+        let screen = registry.stdout(&["status", subject.service]);
         screen.contains("GET /api/cart").then_some(())
     });
-    side.until("an alarm", |status| {
+    subject.until("an alarm", |status| {
         let mut kinds = status.alarms.iter().map(|alarm| alarm.kind());
         kinds.any(|kind| {
             matches!(
@@ -275,7 +280,7 @@ fn failures_by_rule(side: &Side<'_>) -> Cell {
             )
         })
     });
-    Cell::judged("yes".to_owned(), is_named.is_some())
+    Cell::new("yes".to_owned(), is_named.is_some())
 }
 
 /// For example "503, failed".
@@ -287,21 +292,26 @@ fn describe(count: &RequestCount) -> String {
     }
 }
 
-impl Side<'_> {
+impl Subject<'_> {
     /// Begins a call. It is given up if its task is aborted.
-    fn begin(&self, path: &str, answer: Answer, headers: &[(&str, &str)]) -> JoinHandle<()> {
-        let mut request = self.caller.request(self.service, path, answer);
+    fn begin(
+        &self,
+        path: &str,
+        response: ResponseSpec,
+        headers: &[(&str, &str)],
+    ) -> JoinHandle<()> {
+        let mut request = self.caller.request(self.service, path, response);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let call = self.caller.clone().send(request);
-        self.stage.console.runtime.spawn(call)
+        self.fixture.admin.runtime.spawn(call)
     }
 
     /// Makes a call, and waits for its end.
-    fn call(&self, path: &str, answer: Answer, headers: &[(&str, &str)]) {
-        let call = self.begin(path, answer, headers);
-        self.stage.console.runtime.block_on(call).expect("ended");
+    fn call(&self, path: &str, response: ResponseSpec, headers: &[(&str, &str)]) {
+        let call = self.begin(path, response, headers);
+        self.fixture.admin.runtime.block_on(call).expect("ended");
     }
 
     /// The reported calls to [`METHOD`] of v1. Without details, all its calls.
@@ -312,23 +322,23 @@ impl Side<'_> {
     }
 
     /// Waits until the reported calls are right. If they never are, the cell has them.
-    fn judge(&self, text: &str, is_right: impl Fn(&[RequestCount]) -> bool) -> Cell {
+    fn evaluate(&self, text: &str, is_right: impl Fn(&[RequestCount]) -> bool) -> Cell {
         match wait_at_most(WAIT_TIMEOUT, || is_right(&self.counts()).then_some(())) {
-            Some(()) => Cell::judged(text.to_owned(), true),
-            None => Cell::judged(format!("{:?}", self.counts()), false),
+            Some(()) => Cell::new(text.to_owned(), true),
+            None => Cell::new(format!("{:?}", self.counts()), false),
         }
     }
 
     fn until(&self, what: &str, is_reached: impl Fn(&DescribeResponse) -> bool) {
-        let console = &self.stage.console;
+        let admin = &self.fixture.admin;
         wait_until(&format!("{what} in the status of {}", self.service), || {
-            let status = console.operator.describe(self.service);
-            console.runtime.block_on(status).ok().filter(&is_reached)
+            let status = admin.operator.describe(self.service);
+            admin.runtime.block_on(status).ok().filter(&is_reached)
         });
     }
 }
 
-impl Column for Side<'_> {
+impl Column for Subject<'_> {
     fn kind(&self) -> Kind {
         self.kind
     }

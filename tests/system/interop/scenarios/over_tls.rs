@@ -11,11 +11,11 @@ use trimtab_tls::credentials::{CERTIFICATE_FILE, KEY_FILE};
 
 use crate::TRIMTAB;
 use crate::callers::probe::{Probe, Request, Setup};
-use crate::callers::{Ground, Kind};
+use crate::callers::{Kind, TestEnv};
+use crate::fixture::harness;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::requests::{Call, now};
-use crate::stage::harness;
 use crate::table::{self, Cell};
 
 const SERVER: &str = concat!(
@@ -29,28 +29,28 @@ const WITH_TLS: &str = "with-tls";
 /// time, also on a busy machine. A wait may take at most 60 seconds.
 const VALID_FOR: Duration = Duration::from_secs(40);
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
+pub(crate) fn run(installs: &Installs, directory: &Path) {
     let registry = harness(1, directory).tls().spawn(TRIMTAB);
-    let ground = Ground {
+    let test_env = TestEnv {
         installs,
         registry: &registry,
         directory,
     };
-    let catalog = registry.certificates().of("service/catalog");
-    let _without_tls = start_server(&ground, "v1", &catalog, None);
-    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
+    let catalog = registry.certificates().dir_for("service/catalog");
+    let _without_tls = start_server(&test_env, "v1", &catalog, None);
+    let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &Setup::default());
     table::row("TLS to the registry", &probes, |probe| {
-        let has_answer = probe.call(&Request::default()).error.is_none();
+        let has_response = probe.call(&Request::default()).error.is_none();
         let text = match probe.kind {
             Kind::GrpcJs => "with [one file](../guides/grpc-clients.md#nodejs)",
             Kind::GrpcJava => "with [one file](../start/java.md#use-tls)",
             _ => "yes",
         };
-        Cell::judged(text.to_owned(), has_answer)
+        Cell::new(text.to_owned(), has_response)
     });
 
     // While a service changes to TLS, a release has instances with TLS and without TLS.
-    let _with_tls = start_instance(&ground, SERVICE, &catalog);
+    let _with_tls = start_instance(&test_env, SERVICE, &catalog);
     let has_tls = |call: &Call| call.instance.as_deref() == Some(WITH_TLS);
     let what = "TLS: failed while a release has instances with and without it";
     table::row(what, &probes, |probe| {
@@ -65,20 +65,20 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 
     // The certificate of this server has another identity than the certificate that registered it.
     // So clients send it no calls.
-    let cart = registry.certificates().of("service/cart");
-    let _impostor = start_server(&ground, "v2", &catalog, Some(&cart));
+    let cart = registry.certificates().dir_for("service/cart");
+    let _impostor = start_server(&test_env, "v2", &catalog, Some(&cart));
     let setup = Setup {
         target: "v2.catalog",
         envoy_flags: &["--group-names"],
         ..Setup::default()
     };
-    let by_name = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
+    let by_name = Probe::start_each(&Kind::CLIENTS, &test_env, &setup);
     let what = "TLS: a call to an instance with another identity";
     table::row(what, &by_name, |probe| {
-        let is_refused = probe.call(&Request::default()).error.is_some();
-        Cell::judged("fails".to_owned(), is_refused)
+        let is_rejected = probe.call(&Request::default()).error.is_some();
+        Cell::new("fails".to_owned(), is_rejected)
     });
-    registry.print(&["switch", SERVICE, "v2", "--min-ready", "1"]);
+    registry.stdout(&["switch", SERVICE, "v2", "--min-ready", "1"]);
     for probe in probes.iter().filter(|probe| probe.kind != Kind::Crate) {
         wait_until(&format!("{} to call v1", probe.kind), || {
             let requests = probe.requests(REQUESTS, &Request::default());
@@ -90,25 +90,29 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 /// A certificate expires. All calls are made in its grace period.
 pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     let mut registry = harness(1, directory).tls().spawn(TRIMTAB);
-    let ground = Ground {
+    let test_env = TestEnv {
         installs,
         registry: &registry,
         directory,
     };
-    let catalog = registry.certificates().of("service/catalog");
-    let _valid = start_instance(&ground, SERVICE, &catalog);
+    let catalog = registry.certificates().dir_for("service/catalog");
+    let _valid = start_instance(&test_env, SERVICE, &catalog);
     // The callers start first, because that can take longer than the certificate is valid.
-    let first = start_instance(&ground, "cart", &registry.certificates().of("service/cart"));
+    let first = start_instance(
+        &test_env,
+        "cart",
+        &registry.certificates().dir_for("service/cart"),
+    );
     let setup = Setup {
         target: "cart",
         ..Setup::default()
     };
-    let connected = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
+    let connected = Probe::start_each(&Kind::CLIENTS, &test_env, &setup);
     for probe in &connected {
         assert_eq!(probe.call(&Request::default()).error, None);
     }
     drop(first);
-    let cart = registry.certificates().of("service/cart");
+    let cart = registry.certificates().dir_for("service/cart");
     // It began a day ago, so it has a grace period of a day.
     let day = Duration::from_secs(86_400);
     let (from, lifetime) = (SystemTime::now() - day, day + VALID_FOR);
@@ -116,7 +120,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
         .certificates()
         .issue("service/cart", from, lifetime, &cart);
     let expired = now() + VALID_FOR.as_secs_f64() + 2.0;
-    let _expiring = start_instance(&ground, "cart", &cart);
+    let _expiring = start_instance(&test_env, "cart", &cart);
     for probe in &connected {
         wait_until(&format!("{} to connect again", probe.kind), || {
             let call = probe.call(&Request::default());
@@ -139,7 +143,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
         failed(&requests, expected)
     });
     drop(connected);
-    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
+    let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &setup);
     table::row("TLS: the same, of a new caller", &probes, |probe| {
         let expected = if probe.kind == Kind::Crate {
             0
@@ -152,12 +156,12 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     drop(probes);
 
     registry.tls = Some(cart);
-    let ground = Ground {
+    let test_env = TestEnv {
         installs,
         registry: &registry,
         directory,
     };
-    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
+    let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &Setup::default());
     let what =
         "TLS: failed after a start with an expired certificate, if the instance uses the crate";
     table::row(what, &probes, |probe| {
@@ -170,15 +174,19 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
 pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     let mut registry = harness(1, directory).tls().spawn(TRIMTAB);
     let [catalog, first, renewed] = ["service/catalog", "service/first", "service/renewed"]
-        .map(|role| registry.certificates().of(role));
+        .map(|role| registry.certificates().dir_for(role));
     let of_operator = registry.tls.replace(first.clone());
-    let ground = Ground {
+    let test_env = TestEnv {
         installs,
         registry: &registry,
         directory,
     };
-    let _instance = start_instance(&ground, SERVICE, &catalog);
-    let probes = Probe::start_each(&[Kind::GrpcGo, Kind::GrpcJava], &ground, &Setup::default());
+    let _instance = start_instance(&test_env, SERVICE, &catalog);
+    let probes = Probe::start_each(
+        &[Kind::GrpcGo, Kind::GrpcJava],
+        &test_env,
+        &Setup::default(),
+    );
     for probe in &probes {
         assert_eq!(probe.call(&Request::default()).error, None);
     }
@@ -191,7 +199,7 @@ pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     wait_until("both callers to use the new certificate", || {
         registry.start(&[1]);
         let callers = wait_until("both callers", || {
-            let status = registry.print(&["status", SERVICE, "--output", "json"]);
+            let status = registry.stdout(&["status", SERVICE, "--output", "json"]);
             let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
             status["third_party_callers"]
                 .as_array()
@@ -213,19 +221,19 @@ fn failed(requests: &[Call], expected: usize) -> Cell {
     let errors: Vec<&String> = requests.iter().flat_map(|call| &call.error).collect();
     let text = format!("{} of {}", errors.len(), requests.len());
     if errors.len() == expected {
-        Cell::judged(text, true)
+        Cell::new(text, true)
     } else {
-        Cell::judged(format!("{text}: {:?}", errors.first()), false)
+        Cell::new(format!("{text}: {:?}", errors.first()), false)
     }
 }
 
 /// Starts an instance of v1 that uses the crate and serves TLS. Waits until it is registered.
-pub(super) fn start_instance(ground: &Ground<'_>, service: &str, certificate: &Path) -> Process {
+pub(super) fn start_instance(test_env: &TestEnv<'_>, service: &str, certificate: &Path) -> Process {
     let mut instance = command(TRIMTAB);
     instance.args(["demo", "server", service, "v1", WITH_TLS, "--tls"]);
     instance.arg(certificate);
-    instance.args(["--endpoints", &ground.registry.endpoints()]);
-    instance.stderr(log_file(service, ground.directory));
+    instance.args(["--endpoints", &test_env.registry.endpoints()]);
+    instance.stderr(log_file(service, test_env.directory));
     let instance = Process::start_with_lines_and_stderr(service, instance);
     instance.line();
     instance
@@ -234,25 +242,25 @@ pub(super) fn start_instance(ground: &Ground<'_>, service: &str, certificate: &P
 /// Starts a server with the certificate `serves`, or without TLS. Registers it with the certificate
 /// `registers`, and waits until its group is ready.
 fn start_server(
-    ground: &Ground<'_>,
+    test_env: &TestEnv<'_>,
     group: &str,
     registers: &Path,
     serves: Option<&Path>,
 ) -> [Process; 2] {
     let name = format!("server-{group}");
-    let mut server = command(&ground.installs.python);
+    let mut server = command(&test_env.installs.python);
     server.args([SERVER, "0"]).args(serves);
-    server.stderr(log_file(&name, ground.directory));
+    server.stderr(log_file(&name, test_env.directory));
     let server = Process::start_with_lines_and_stderr(&name, server);
     let address = format!("127.0.0.1:{}", server.line());
     let mut register = command(TRIMTAB);
     register.args(["register", SERVICE, group, &address]);
     register.args(serves.map(|_| "--serves-tls"));
-    register.args(["--endpoints", &ground.registry.endpoints(), "--tls"]);
+    register.args(["--endpoints", &test_env.registry.endpoints(), "--tls"]);
     register.arg(registers);
     let name = format!("instance-{group}");
-    let instance = Process::start(&name, register, ground.directory, |_| {});
+    let instance = Process::start(&name, register, test_env.directory, |_| {});
     let wait = ["wait", SERVICE, group, "--timeout", "60s"];
-    ground.registry.print(&wait);
+    test_env.registry.stdout(&wait);
     [instance, server]
 }

@@ -11,9 +11,9 @@ use trimtab_tests::process::{Process, command};
 use crate::TRIMTAB;
 use crate::callers::plain::{self, Response};
 use crate::callers::{Edge, Kind};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 use crate::table::{self, Cell};
 
 const WEB: &str = concat!(
@@ -28,12 +28,12 @@ struct Web {
     _processes: [Process; 2],
 }
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let stage = Stage::single(directory);
-    let old = Web::start(&stage, installs, "v1", "http1");
-    let _mixed = ["http1", "http2"].map(|protocol| Web::start(&stage, installs, "v2", protocol));
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let fixture = Fixture::single(directory);
+    let old = Web::start(&fixture, installs, "v1", "http1");
+    let _mixed = ["http1", "http2"].map(|protocol| Web::start(&fixture, installs, "v2", protocol));
     let flags = [SERVICE, "--group-names"];
-    let edge = Edge::start_with(&stage.ground(installs), "edge", &flags);
+    let edge = Edge::start_with(&fixture.test_env(installs), "edge", &flags);
     let edge = edge.address();
 
     let requests = requests();
@@ -55,18 +55,18 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     // A stream by name has another cluster than one by the weights.
     let mut sockets = [SERVICE, "v1.catalog"].map(|host| plain::get(edge, host, &[WEBSOCKET]));
     let mut events = plain::send(edge, "GET /events HTTP/1.1\r\nhost: catalog\r\n\r\n");
-    stage.console.switch("v2");
-    let in_flight = || Some(stage.console.status()?.group("v1")?.in_flight);
+    fixture.admin.switch("v2");
+    let in_flight = || Some(fixture.admin.status()?.group("v1")?.in_flight);
 
     let mut node = command(&installs.node);
     let printed = node.args([WEB, "call", edge, "40"]).output().expect("node");
     let printed = String::from_utf8_lossy(&printed.stdout);
-    let answers: BTreeSet<&str> = printed.lines().collect();
+    let responses: BTreeSet<&str> = printed.lines().collect();
     let answered = printed.lines().filter(|line| line.starts_with("200"));
     row(
         "HTTP/2 requests answered by a release with HTTP/1.1 and HTTP/2 instances",
         &format!("{} of 40", answered.count()),
-        answers == BTreeSet::from(["200 v2-http1", "200 v2-http2"]),
+        responses == BTreeSet::from(["200 v2-http1", "200 v2-http2"]),
     );
     for _ in 0..20 {
         assert_eq!(plain::get(edge, SERVICE, &[]).status, 200);
@@ -94,10 +94,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     );
 }
 
-fn row(what: &str, text: &str, held: bool) {
-    table::row(what, &[Kind::Envoy], |_| {
-        Cell::judged(text.to_owned(), held)
-    });
+fn row(what: &str, text: &str, passed: bool) {
+    table::row(what, &[Kind::Envoy], |_| Cell::new(text.to_owned(), passed));
 }
 
 /// Requests that Envoy refuses or changes by default.
@@ -136,7 +134,7 @@ fn line(response: &mut Response) -> String {
 }
 
 impl Web {
-    fn start(stage: &Stage, installs: &Installs, group: &str, protocol: &str) -> Web {
+    fn start(fixture: &Fixture, installs: &Installs, group: &str, protocol: &str) -> Web {
         let (id, address) = (format!("{group}-{protocol}"), unused_address().to_string());
         let mut node = command(&installs.node);
         node.args([WEB, protocol, &address, &id]);
@@ -145,11 +143,11 @@ impl Web {
         let mut register = command(TRIMTAB);
         register.args(["register", SERVICE, group, &address, "--id", &id]);
         register.args(["--protocol", protocol]);
-        register.args(["--endpoints", &stage.registry.endpoints()]);
-        let directory = stage.ground(installs).directory;
+        register.args(["--endpoints", &fixture.registry.endpoints()]);
+        let directory = fixture.test_env(installs).directory;
         let registration = Process::start(&id, register, directory, |_| {});
         wait_until(&format!("{id} to register"), || {
-            let mut instances = stage.console.status()?.instances.into_iter();
+            let mut instances = fixture.admin.status()?.instances.into_iter();
             instances.find(|detail| detail.instance().id == id)
         });
         Web {

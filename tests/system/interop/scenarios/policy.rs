@@ -10,32 +10,36 @@ use trimtab_tests::eventually::wait_until;
 use crate::binomial_test::is_plausible;
 use crate::callers::Kind;
 use crate::callers::probe::{Probe, Request, Setup};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::requests::Call;
-use crate::stage::Stage;
 use crate::table::{self, Cell};
 
 /// The number of calls from which a share is measured.
 const REQUESTS: usize = 300;
 
 /// gRPC clients eject after a whole interval of one second, so within two.
-const EJECTS_WITHIN: Duration = Duration::from_millis(2_500);
+const EJECTION_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 pub(crate) fn ejection(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
+    let mut fixture = Fixture::single(directory);
     for id in ["v1-1", "v1-2", "v1-3"] {
-        stage.add("v1", id);
+        fixture.add("v1", id);
     }
-    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &Setup::default());
+    let probes = Probe::start_each(
+        &Kind::CLIENTS,
+        &fixture.test_env(installs),
+        &Setup::default(),
+    );
     for probe in &probes {
         until_called(probe, "v1-3");
     }
-    stage.instances.set_faults("v1-3", "--fail 100%");
+    fixture.instances.set_faults("v1-3", "--fail 100%");
     table::row("one of 3 instances fails each call", &probes, |probe| {
         if probe.kind == Kind::GrpcJava {
-            let mut unsupported = stage
-                .console
+            let mut unsupported = fixture
+                .admin
                 .status()
                 .expect("a status")
                 .unsupported
@@ -44,27 +48,27 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
                 unsupported
                     .any(|found| found.setting == "eject-after" && found.kind.contains("Java"))
             );
-            return Cell::cannot("[no ejection](../start/java.md#no-ejection)");
+            return Cell::unsupported("[no ejection](../start/java.md#no-ejection)");
         }
         wait_until("a failed call", || probe.call(&Request::default()).error);
-        let begun = Instant::now();
+        let started = Instant::now();
         let seconds = wait_until("the ejection", || {
-            let seconds = begun.elapsed().as_secs_f64();
+            let seconds = started.elapsed().as_secs_f64();
             (count(probe, 30, has_failed) == 0).then_some(seconds)
         });
         let failed = count(probe, REQUESTS, has_failed);
-        Cell::judged(format!("ejected after {seconds:.1} s"), failed == 0)
+        Cell::new(format!("ejected after {seconds:.1} s"), failed == 0)
     });
 
-    stage.instances.set_faults("v1-3", "");
+    fixture.instances.set_faults("v1-3", "");
     for (group, id) in [("v2", "v2-1"), ("v2", "v2-2"), ("v3", "v3-1")] {
-        (stage.instances).start(&stage.console, group, id, &["--fail", "100%"]);
+        (fixture.instances).start(&fixture.admin, group, id, &["--fail", "100%"]);
     }
-    stage.console.weights(&[("v1", 50), ("v2", 25), ("v3", 25)]);
+    fixture.admin.weights(&[("v1", 50), ("v2", 25), ("v3", 25)]);
     let what = "calls to releases with 50 % that fail each call";
     table::row(what, &probes, |probe| {
-        let begun = Instant::now();
-        while begun.elapsed() < EJECTS_WITHIN {
+        let started = Instant::now();
+        while started.elapsed() < EJECTION_TIMEOUT {
             probe.call(&Request::default());
         }
         share(count(probe, REQUESTS, has_failed), 0.5)
@@ -72,25 +76,25 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
 }
 
 pub(crate) fn balancing(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
+    let mut fixture = Fixture::single(directory);
     for (id, zone) in [("a-1", "a"), ("a-2", "a"), ("b-1", "b"), ("b-2", "b")] {
-        (stage.instances).start(&stage.console, "v1", id, &["--zone", zone]);
+        (fixture.instances).start(&fixture.admin, "v1", id, &["--zone", zone]);
     }
     let setup = Setup {
         zone: "a",
         ..Setup::default()
     };
-    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &setup);
+    let probes = Probe::start_each(&Kind::CLIENTS, &fixture.test_env(installs), &setup);
     for probe in &probes {
         until_called(probe, "b-1");
     }
-    hashing(&stage, &probes);
-    changes_lose_no_request(&stage, &probes);
+    hashing(&fixture, &probes);
+    changes_lose_no_request(&fixture, &probes);
 
     // grpc-go compares only the instances of one zone.
     let slow = ["--latency", "300ms", "--zone", "b"];
-    stage.instances.start(&stage.console, "v1", "slow", &slow);
-    let status = stage.console.status().expect("a status");
+    fixture.instances.start(&fixture.admin, "v1", "slow", &slow);
+    let status = fixture.admin.status().expect("a status");
     table::row("least-loaded: calls to 1 slow of 5", &probes, |probe| {
         let name = match probe.kind {
             Kind::Grpcio => "Python",
@@ -100,30 +104,34 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
                 until_called(probe, "slow");
                 let requests = probe.concurrent_requests(REQUESTS, 8, &Request::default());
                 let slow = requests.iter().filter(|call| is_by(call, "slow")).count();
-                return Cell::judged(percent(slow), slow < REQUESTS / 7);
+                return Cell::new(percent(slow), slow < REQUESTS / 7);
             }
         };
         let mut unsupported = status.unsupported.iter();
         assert!(unsupported.any(|found| found.setting == "balancing" && found.kind.contains(name)));
-        Cell::cannot("uses round robin")
+        Cell::unsupported("uses round robin")
     });
 
     // A zone with fewer instances than the others would pass some calls on.
-    (stage.instances).start(&stage.console, "v1", "a-3", &["--zone", "a"]);
-    set(&stage, "--prefer-zone on --balancing round-robin");
+    (fixture.instances).start(&fixture.admin, "v1", "a-3", &["--zone", "a"]);
+    set(&fixture, "--prefer-zone on --balancing round-robin");
     zones(&probes);
 }
 
 pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "v1-1");
-    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &Setup::default());
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "v1-1");
+    let probes = Probe::start_each(
+        &Kind::CLIENTS,
+        &fixture.test_env(installs),
+        &Setup::default(),
+    );
     for probe in &probes {
         until_called(probe, "v1-1");
     }
 
-    set(&stage, "--slow-start 1h --balancing round-robin");
-    stage.add("v1", "v1-2");
+    set(&fixture, "--slow-start 1h --balancing round-robin");
+    fixture.add("v1", "v1-2");
     let what = "slow start: calls to a second instance at first";
     table::row(what, &probes, |probe| {
         until_called(probe, "v1-2");
@@ -142,12 +150,12 @@ fn zones(probes: &[Probe]) {
             (count(probe, 5, is_local) == 5).then_some(())
         });
         let local = count(probe, 20, is_local);
-        Cell::judged(format!("{local} of 20"), local == 20)
+        Cell::new(format!("{local} of 20"), local == 20)
     });
 }
 
-fn hashing(stage: &Stage, probes: &[Probe]) {
-    set(stage, "--balancing consistent-hash");
+fn hashing(fixture: &Fixture, probes: &[Probe]) {
+    set(fixture, "--balancing consistent-hash");
     table::row(
         "consistent-hash: a key keeps its instance",
         probes,
@@ -165,14 +173,14 @@ fn hashing(stage: &Stage, probes: &[Probe]) {
             let keys: Vec<_> = (0..12).map(instances).collect();
             let kept = keys.iter().filter(|instances| instances.len() == 1).count();
             let used: BTreeSet<_> = keys.iter().flatten().collect();
-            let held = kept == keys.len() && used.len() > 1 && !used.contains(&None);
-            Cell::judged(format!("{kept} of {} keys", keys.len()), held)
+            let passed = kept == keys.len() && used.len() > 1 && !used.contains(&None);
+            Cell::new(format!("{kept} of {} keys", keys.len()), passed)
         },
     );
 }
 
 /// Ends with the default policy.
-fn changes_lose_no_request(stage: &Stage, probes: &[Probe]) {
+fn changes_lose_no_request(fixture: &Fixture, probes: &[Probe]) {
     let changes = [
         "--balancing round-robin",
         "--eject-after off --prefer-zone on",
@@ -187,13 +195,13 @@ fn changes_lose_no_request(stage: &Stage, probes: &[Probe]) {
                     failed += count(probe, 20, has_failed);
                     all += 20;
                 }
-                Cell::judged(format!("{failed} of {all}"), failed == 0)
+                Cell::new(format!("{failed} of {all}"), failed == 0)
             });
         };
-        let registry = &stage.registry;
+        let registry = &fixture.registry;
         let changing = scope.spawn(move || {
             for flags in changes {
-                registry.print(&arguments(flags));
+                registry.stdout(&arguments(flags));
             }
         });
         row(&|| changing.is_finished());
@@ -201,8 +209,8 @@ fn changes_lose_no_request(stage: &Stage, probes: &[Probe]) {
 }
 
 /// Changes the policy, and waits until all callers have confirmed it.
-fn set(stage: &Stage, flags: &str) {
-    stage.registry.print(&arguments(flags));
+fn set(fixture: &Fixture, flags: &str) {
+    fixture.registry.stdout(&arguments(flags));
 }
 
 fn arguments(flags: &str) -> Vec<&str> {
@@ -223,8 +231,8 @@ fn count(probe: &Probe, requests: usize, matches: impl Fn(&Call) -> bool) -> usi
 }
 
 fn share(hits: usize, expected: f64) -> Cell {
-    let held = is_plausible(hits as u64, REQUESTS as u64, expected);
-    Cell::judged(percent(hits), held)
+    let passed = is_plausible(hits as u64, REQUESTS as u64, expected);
+    Cell::new(percent(hits), passed)
 }
 
 fn percent(hits: usize) -> String {

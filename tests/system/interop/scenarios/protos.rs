@@ -22,7 +22,7 @@ const OURS: &[&str] = &[
     "trimtab/xds/v1/metrics.proto",
 ];
 
-pub(crate) fn play(installs: &Installs, _: &Path) {
+pub(crate) fn run(installs: &Installs, _: &Path) {
     let ours = protox::compile(OURS, [PROTO]).expect("valid .proto files");
     let mut compare = command(&installs.python)
         .arg(COMPARE)
@@ -33,7 +33,7 @@ pub(crate) fn play(installs: &Installs, _: &Path) {
     let mut stdin = compare.stdin.take().expect("a piped stdin");
     stdin.write_all(&ours.encode_to_vec()).expect("written");
     drop(stdin);
-    let said = compare.wait_with_output().expect("protos.py ends");
-    let differences = String::from_utf8_lossy(&said.stdout);
-    assert!(said.status.success(), "{differences}");
+    let output = compare.wait_with_output().expect("protos.py ends");
+    let differences = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{differences}");
 }

@@ -8,22 +8,22 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 use trimtab_tests::process::{Process, command};
 
 use crate::TRIMTAB;
-use crate::callers::{Edge, Ground};
+use crate::callers::{Edge, TestEnv};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let stage = Stage::single(directory);
-    let ground = Ground {
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let fixture = Fixture::single(directory);
+    let test_env = TestEnv {
         installs,
-        registry: &stage.registry,
+        registry: &fixture.registry,
         directory,
     };
-    let edge = Edge::start(&ground, "edge");
+    let edge = Edge::start(&test_env, "edge");
     let mut register = command(TRIMTAB);
     register.args(["register", SERVICE, "v1", edge.address()]);
-    register.args(["--endpoints", &stage.registry.endpoints()]);
+    register.args(["--endpoints", &fixture.registry.endpoints()]);
     let _instance = Process::start("instance", register, directory, |_| {});
     wait_until("508 Loop Detected", || {
         let mut stream = TcpStream::connect(edge.address()).expect("connected");

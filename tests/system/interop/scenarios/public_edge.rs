@@ -8,10 +8,10 @@ use trimtab_client::Client;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 
 use crate::callers::{Edge, plain};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::scripted;
-use crate::stage::Stage;
 
 /// Headers of a first request, the end of the cookie that it gets, and its Cache-Control.
 const FIRST_REQUESTS: [(&str, Option<&str>, Option<&str>); 9] = [
@@ -46,21 +46,21 @@ const FIRST_REQUESTS: [(&str, Option<&str>, Option<&str>); 9] = [
     ),
 ];
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let stage = Stage::single(directory);
-    let _here = stage.console.runtime.enter();
-    let client = Client::new(&stage.registry.endpoints()).expect("a client");
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let fixture = Fixture::single(directory);
+    let _guard = fixture.admin.runtime.enter();
+    let client = Client::new(&fixture.registry.endpoints()).expect("a client");
     let start = |(service, group)| {
-        stage
-            .console
+        fixture
+            .admin
             .runtime
             .block_on(scripted::instance(&client, service, group))
     };
     let _instances = [(SERVICE, "v1"), (SERVICE, "v2"), ("cart", "v7")].map(start);
-    stage.console.weights(&[("v1", 90), ("v2", 10)]);
+    fixture.admin.weights(&[("v1", 90), ("v2", 10)]);
     let edge = |name, flags: &str| {
         Edge::start_with(
-            &stage.ground(installs),
+            &fixture.test_env(installs),
             name,
             &Vec::from_iter(flags.split(' ')),
         )
@@ -104,14 +104,14 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     // The body stalls. A second instance then makes Envoy replace the cluster.
     let stream = plain::get(gateway.address(), "cart", &["v7: 200 0 1 2"]);
     let _second = start(("cart", "v7"));
-    stage
+    fixture
         .registry
-        .print(&["policy", "cart", "--eject-after", "off", "--wait"]);
+        .stdout(&["policy", "cart", "--eject-after", "off", "--wait"]);
     let cart = || {
-        stage
-            .console
+        fixture
+            .admin
             .runtime
-            .block_on(stage.console.operator.describe("cart"))
+            .block_on(fixture.admin.operator.describe("cart"))
             .ok()?
             .groups
             .pop()

@@ -13,12 +13,12 @@ use trimtab_tests::eventually::{wait_at_most, wait_until};
 use trimtab_tests::process::{Process, command};
 
 use crate::TRIMTAB;
+use crate::fixture::{Fixture, harness};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::{Stage, harness};
 
 /// Only a test that fails waits this long.
-const VERDICT_WITHIN: Duration = Duration::from_secs(180);
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(180);
 
 const QUERIES: &str = r#"
 [paid-orders]
@@ -40,7 +40,7 @@ window = "1s"
 query = 'increas(calls_total{release="{{release}}"}[{{window}}])'
 "#;
 
-pub(crate) fn play(_: &Installs, directory: &Path) {
+pub(crate) fn run(_: &Installs, directory: &Path) {
     let (url, _prometheus) = prometheus(directory);
     let file = directory.join("queries.toml");
     fs::write(&file, QUERIES).expect("written");
@@ -50,12 +50,12 @@ pub(crate) fn play(_: &Installs, directory: &Path) {
         "--queries",
         file.to_str().expect("UTF-8"),
     ];
-    let mut stage = Stage::with(
+    let mut fixture = Fixture::with(
         harness(1, directory).flags(&flags).spawn(TRIMTAB),
         directory,
     );
-    stage.add("v1", "v1-1");
-    stage.add("v2", "v2-1");
+    fixture.add("v1", "v1-1");
+    fixture.add("v2", "v2-1");
     let start = |query| {
         let plan = [
             "--steps=50%",
@@ -72,26 +72,29 @@ pub(crate) fn play(_: &Installs, directory: &Path) {
             "--query",
             query,
         ];
-        stage.registry.run(&[&start[..], &plan].concat())
+        fixture.registry.run(&[&start[..], &plan].concat())
     };
-    let assert_answer = |answer: SignalVerdict, text: &str| {
-        let found = wait_at_most(VERDICT_WITHIN, || {
-            let rollout = stage.console.status()?.rollout?;
+    let assert_answer = |response: SignalVerdict, text: &str| {
+        let found = wait_at_most(VERDICT_TIMEOUT, || {
+            let rollout = fixture.admin.status()?.rollout?;
             let signals = &rollout.targets[0].analysis.as_ref()?.signals;
             let signal = signals.iter().find(|signal| signal.name == "queries")?;
-            (signal.verdict() == answer && signal.message.contains(text)).then_some(())
+            (signal.verdict() == response && signal.message.contains(text)).then_some(())
         });
-        let screen = || stage.registry.print(&["rollout", "status", SERVICE]);
+        let screen = || fixture.registry.stdout(&["rollout", "status", SERVICE]);
         assert!(found.is_some(), "{}", screen());
     };
 
-    let refused = start("up");
-    assert!(refused.stderr.contains("paid-orders, typo"), "{refused:?}");
-    let refused = wait_until("Prometheus", || {
+    let rejected = start("up");
+    assert!(
+        rejected.stderr.contains("paid-orders, typo"),
+        "{rejected:?}"
+    );
+    let rejected = wait_until("Prometheus", || {
         Some(start("typo")).filter(|done| done.stderr.contains("increas"))
     });
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    let checked = stage.registry.run(&["check", SERVICE]);
+    assert_eq!(rejected.code, Some(1), "{rejected:?}");
+    let checked = fixture.registry.run(&["check", SERVICE]);
     assert!(
         checked.stdout.contains("× queries: the query `typo`"),
         "{checked:?}"

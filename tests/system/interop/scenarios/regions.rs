@@ -9,10 +9,10 @@ use trimtab_tests::process::Process;
 
 use crate::TRIMTAB;
 use crate::callers::Kind;
+use crate::fixture::{Fixture, harness};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::requests::now;
-use crate::stage::{Stage, harness};
 
 /// The instances of each release. Mass-expiry protection begins at three.
 const SIZE: usize = 6;
@@ -30,8 +30,8 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(150);
 
 /// Two regions. The link imports the instances of `west` into `east`.
 struct Regions {
-    east: Stage,
-    west: Stage,
+    east: Fixture,
+    west: Fixture,
 }
 
 impl Regions {
@@ -41,9 +41,9 @@ impl Regions {
             let directory = directory.join(name);
             std::fs::create_dir_all(&directory).expect("a directory");
             let registry = harness(1, &directory).flags(flags).spawn(TRIMTAB);
-            let mut stage = Stage::with(registry, &directory);
-            add_release(&mut stage, group);
-            stage
+            let mut fixture = Fixture::with(registry, &directory);
+            add_release(&mut fixture, group);
+            fixture
         };
 
         let regions = Self {
@@ -53,11 +53,11 @@ impl Regions {
         regions
             .east
             .registry
-            .print(&["source", "allow", SERVICE, "link.west"]);
+            .stdout(&["source", "allow", SERVICE, "link.west"]);
         regions
             .east
             .registry
-            .print(&["policy", SERVICE, "--fallback", "standby"]);
+            .stdout(&["policy", SERVICE, "--fallback", "standby"]);
         regions
     }
 
@@ -69,13 +69,13 @@ impl Regions {
             .registry
             .start_command(&["link", "west", "--from", &from]);
         wait_until("the imported instances", || {
-            (self.east.console.status()?.instances.len() == 2 * SIZE).then_some(())
+            (self.east.admin.status()?.instances.len() == 2 * SIZE).then_some(())
         });
         link
     }
 
     fn has_alarm(&self, kind: AlarmKind) -> bool {
-        let status = wait_until("the status", || self.east.console.status());
+        let status = wait_until("the status", || self.east.admin.status());
         status.alarms.iter().any(|alarm| alarm.kind() == kind)
     }
 
@@ -128,16 +128,18 @@ fn ids(group: &str) -> impl Iterator<Item = String> {
     (0..SIZE).map(move |number| format!("{group}-{number}"))
 }
 
-fn add_release(stage: &mut Stage, group: &str) {
+fn add_release(fixture: &mut Fixture, group: &str) {
     for id in ids(group) {
-        stage.instances.start(&stage.console, group, &id, &LIMITED);
+        fixture
+            .instances
+            .start(&fixture.admin, group, &id, &LIMITED);
     }
 }
 
 pub(crate) fn outage(installs: &Installs, directory: &Path) {
     let mut regions = Regions::start(directory, &SHORT_HOLD);
     add_release(&mut regions.west, "w2");
-    regions.west.console.switch("w2");
+    regions.west.admin.switch("w2");
 
     // Before: a failover that would not work has an alarm.
     assert!(regions.has_alarm(AlarmKind::FailoverUnavailable));
@@ -160,17 +162,17 @@ pub(crate) fn outage(installs: &Installs, directory: &Path) {
     let calm = now();
     let east = &mut regions.east;
     east.instances
-        .start(&east.console, "v2", "bad", &["--fail", "100%"]);
+        .start(&east.admin, "v2", "bad", &["--fail", "100%"]);
     east.registry
-        .print(&["rollout", "start", SERVICE, "v2", "--no-wait"]);
-    let rollout = east.console.status().and_then(|status| status.rollout);
+        .stdout(&["rollout", "start", SERVICE, "v2", "--no-wait"]);
+    let rollout = east.admin.status().and_then(|status| status.rollout);
     assert_eq!(rollout.expect("a rollout").state(), RolloutState::Starting);
-    east.registry.print(&["rollback", SERVICE, "v2"]);
+    east.registry.stdout(&["rollback", SERVICE, "v2"]);
 
     // Return: a new group is dark until all its instances are ready.
     add_release(east, "v3");
     regions.until_served_by("w1", calm);
-    regions.east.console.switch("v3");
+    regions.east.admin.switch("v3");
     regions.until_served_by("v3", calm);
     regions.assert_no_failure_since(calm);
 }

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use crate::callers::Kind;
 use crate::callers::probe::{Probe, Request, Setup};
-use crate::callers::reported::{Reported, assert_becomes};
+use crate::callers::reported::{LoadReports, assert_eventually_eq};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 
 /// Other tests cover the reports of the client crate.
 const XDS_CLIENTS: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
@@ -27,20 +27,20 @@ struct Counts {
     client_errors: u64,
 }
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
     for (group, id, faults) in INSTANCES {
-        stage.instances.start(&stage.console, group, id, faults);
+        fixture.instances.start(&fixture.admin, group, id, faults);
     }
-    stage.console.weights(&[("v1", 25), ("v2", 50), ("v3", 25)]);
+    fixture.admin.weights(&[("v1", 25), ("v2", 50), ("v3", 25)]);
     // Otherwise callers stop calling the faulty instance.
     let policy = ["policy", SERVICE, "--eject-after", "off"];
-    stage.registry.print(&policy);
+    fixture.registry.stdout(&policy);
 
-    let reported = Reported::new(&stage, SERVICE);
+    let reported = LoadReports::new(&fixture, SERVICE);
     let mut expected: [Counts; 3] = Default::default();
     for kind in XDS_CLIENTS {
-        let probe = Probe::start(kind, &stage.ground(installs), &Setup::default());
+        let probe = Probe::start(kind, &fixture.test_env(installs), &Setup::default());
         // Callers choose at random, so the number of calls is open.
         let mut answered = [0; INSTANCES.len()];
         while answered.iter().any(|requests| *requests < 10) {
@@ -63,7 +63,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         } else {
             v3.errors += not_found;
         }
-        assert_becomes(&format!("the releases, after {kind}"), &expected, || {
+        assert_eventually_eq(&format!("the releases, after {kind}"), &expected, || {
             let totals = GROUPS.map(|group| reported.totals(group));
             totals.map(|totals| Counts {
                 requests: totals.requests,
@@ -72,7 +72,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             })
         });
         let what = format!("the failed calls of the instances of v2, after {kind}");
-        assert_becomes(&what, &[0, expected[1].errors], || {
+        assert_eventually_eq(&what, &[0, expected[1].errors], || {
             ["good", "faulty"].map(|id| reported.errors_of("v2", id))
         });
     }

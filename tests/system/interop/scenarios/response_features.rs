@@ -16,12 +16,12 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 use trimtab_tests::feature_vectors::{self, Case};
 use trimtab_tests::process::{Process, command};
 
-use crate::callers::reported::Reported;
+use crate::callers::reported::LoadReports;
 use crate::callers::{Edge, plain};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::scripted::Caller;
-use crate::stage::Stage;
 
 const SERVER: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -29,28 +29,28 @@ const SERVER: &str = concat!(
 );
 
 /// One caller. Its paths begin with its name, so its methods differ from those of the others.
-struct Side<'a> {
+struct Subject<'a> {
     name: &'static str,
     caller: Caller,
     runtime: &'a Runtime,
     reads_bodies: bool,
 }
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let stage = Stage::single(directory);
-    let (runtime, endpoints) = (&stage.console.runtime, stage.registry.endpoints());
-    let _here = runtime.enter();
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let fixture = Fixture::single(directory);
+    let (runtime, endpoints) = (&fixture.admin.runtime, fixture.registry.endpoints());
+    let _guard = runtime.enter();
     let client = Client::new(&endpoints).expect("a client");
     let _instances = [("v1", "control"), ("v2", "canary")]
-        .map(|(group, release)| instance(&stage, installs, &client, group, release));
-    let ground = stage.ground(installs);
-    let edge = Edge::start(&ground, "edge");
-    let without_bodies = Edge::start_with(&ground, "no-bodies", &[SERVICE, "--no-bodies"]);
+        .map(|(group, release)| instance(&fixture, installs, &client, group, release));
+    let test_env = fixture.test_env(installs);
+    let edge = Edge::start(&test_env, "edge");
+    let without_bodies = Edge::start_with(&test_env, "no-bodies", &[SERVICE, "--no-bodies"]);
     let careful = Client::builder()
         .read_bodies(false)
         .endpoints(&endpoints)
         .build();
-    let sides = [
+    let subjects = [
         ("crate", Caller::new(&client, None), true),
         ("envoy", Caller::new(&client, Some(&edge)), true),
         (
@@ -64,40 +64,43 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             false,
         ),
     ];
-    let sides = sides.map(|(name, caller, reads_bodies)| Side {
+    let subjects = subjects.map(|(name, caller, reads_bodies)| Subject {
         name,
         caller,
         runtime,
         reads_bodies,
     });
-    for side in &sides {
-        side.send(side.request("same"));
+    for subject in &subjects {
+        subject.send(subject.request("same"));
     }
     // It never ends, and does not roll back.
     let plan = ["--steps=50%", "--bake=1h", "--report-only"];
-    stage
+    fixture
         .registry
-        .print(&[&["rollout", "start", SERVICE, "v2"], &plan[..]].concat());
+        .stdout(&[&["rollout", "start", SERVICE, "v2"], &plan[..]].concat());
 
-    let (cases, reported) = (feature_vectors::cases(), Reported::new(&stage, SERVICE));
+    let (cases, reported) = (
+        feature_vectors::cases(),
+        LoadReports::new(&fixture, SERVICE),
+    );
     // These callers need only a case with a header, and one with fields.
-    let is_for = |side: &Side<'_>, case: &Case| {
-        side.reads_bodies || ["header", "empty-body"].contains(&&*case.name)
+    let is_for = |subject: &Subject<'_>, case: &Case| {
+        subject.reads_bodies || ["header", "empty-body"].contains(&&*case.name)
     };
-    let mut open = Vec::from_iter(sides.iter().flat_map(|side| {
+    let mut open = Vec::from_iter(subjects.iter().flat_map(|subject| {
         cases
             .iter()
-            .filter(move |case| is_for(side, case))
-            .map(move |case| (side, case))
+            .filter(move |case| is_for(subject, case))
+            .map(move |case| (subject, case))
     }));
     // A caller takes about one sample a second, and needs five of the control.
     while !open.is_empty() {
         let before = open.len();
         wait_until("a further case with a sample of the canary", || {
             let samples = reported.group("v2").samples;
-            open.retain(|(side, case)| !side.has_right_sample(case, &samples));
+            open.retain(|(subject, case)| !subject.has_right_sample(case, &samples));
             open.iter()
-                .for_each(|(side, case)| side.assert_unchanged(case));
+                .for_each(|(subject, case)| subject.assert_unchanged(case));
             (open.len() < before).then_some(())
         });
     }
@@ -109,7 +112,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     );
 
     let memory = edge.memory_bytes();
-    sides[..2].iter().for_each(Side::assert_streams_pass);
+    subjects[..2].iter().for_each(Subject::assert_streams_pass);
     assert!(edge.memory_bytes() < memory + 100_000_000);
     let mut socket = plain::get(
         edge.address(),
@@ -127,7 +130,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 }
 
 fn instance(
-    stage: &Stage,
+    fixture: &Fixture,
     installs: &Installs,
     client: &Client,
     group: &str,
@@ -136,12 +139,12 @@ fn instance(
     let address = unused_address().to_string();
     let mut node = command(&installs.node);
     node.args([SERVER, release, &address]);
-    let process = Process::start(release, node, stage.ground(installs).directory, |_| {});
+    let process = Process::start(release, node, fixture.test_env(installs).directory, |_| {});
     wait_until("the server to listen", || TcpStream::connect(&address).ok());
     let registration = client.register(SERVICE, group, address).start();
     (
-        stage
-            .console
+        fixture
+            .admin
             .runtime
             .block_on(registration)
             .expect("registered"),
@@ -149,7 +152,7 @@ fn instance(
     )
 }
 
-impl Side<'_> {
+impl Subject<'_> {
     fn request(&self, name: &str) -> request::Builder {
         self.caller.get(SERVICE, &format!("/{}/{name}", self.name))
     }

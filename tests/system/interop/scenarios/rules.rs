@@ -9,9 +9,9 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::callers::Kind;
 use crate::callers::probe::{Probe, Request, Setup};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 use crate::table::{self, Cell};
 
 #[derive(Deserialize)]
@@ -28,32 +28,37 @@ struct Vector {
     group: String,
 }
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
+pub(crate) fn run(installs: &Installs, directory: &Path) {
     let vectors = include_str!("../../../../tests/vectors/rules.json");
     let vectors: Vectors = serde_json::from_str(vectors).expect("vectors");
-    let mut stage = Stage::single(directory);
+    let mut fixture = Fixture::single(directory);
     for group in ["v1", "v2", "v3"] {
-        stage.add(group, group);
+        fixture.add(group, group);
     }
-    let ground = stage.ground(installs);
-    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
-    no_request_is_lost(&stage, &probes, &vectors.rules);
+    let test_env = fixture.test_env(installs);
+    let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &Setup::default());
+    no_request_is_lost(&fixture, &probes, &vectors.rules);
 
-    stage.console.set_rules(vectors.rules.clone());
+    fixture.admin.set_rules(vectors.rules.clone());
     let longest = format!("{}={}", "n".repeat(64), "v.".repeat(128));
-    route(&stage, &["--cookie", &longest, "--to", "v2"]);
-    route(&stage, &["--header", "x-spare", "--to", "v3", "--fallback"]);
+    route(&fixture, &["--cookie", &longest, "--to", "v2"]);
+    route(
+        &fixture,
+        &["--header", "x-spare", "--to", "v3", "--fallback"],
+    );
     table::row("test vectors of rules that pass", &probes, |probe| {
-        judge(probe, &vectors.requests)
+        evaluate(probe, &vectors.requests)
     });
     wait_until("calls by rule, apart from the shares", || {
-        let status = stage.console.status()?;
+        let status = fixture.admin.status()?;
         let group = status.group("v3")?;
         assert_eq!(group.requests, group.direct_requests);
         (group.requests > 0).then_some(())
     });
 
-    stage.registry.print(&["instance", "drain", SERVICE, "v3"]);
+    fixture
+        .registry
+        .stdout(&["instance", "drain", SERVICE, "v3"]);
     let what = "a rule's group has no ready instance: calls fail, unless the rule has a fallback";
     table::row(what, &probes, |probe| {
         let call = |header| probe.call(&Request::with_header(header, "1"));
@@ -61,27 +66,27 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         let strict = wait_until("the drain", || {
             Some(call("x-beta")).filter(|call| !call.is_to("v3"))
         });
-        let held =
+        let passed =
             strict.error.is_some() && strict.release.is_none() && call("x-other").is_to("v1");
-        Cell::judged(if held { "yes" } else { "no" }.to_owned(), held)
+        Cell::new(if passed { "yes" } else { "no" }.to_owned(), passed)
     });
 }
 
-fn route(stage: &Stage, flags: &[&str]) {
-    stage
+fn route(fixture: &Fixture, flags: &[&str]) {
+    fixture
         .registry
-        .print(&[&["rules", SERVICE, "--wait"], flags].concat());
+        .stdout(&[&["rules", SERVICE, "--wait"], flags].concat());
 }
 
-fn no_request_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
+fn no_request_is_lost(fixture: &Fixture, probes: &[Probe], rules: &[Rule]) {
     let request = Request::with_header("x-tester", "alice");
     // A client connects to the registry with its first call.
     assert!(probes.iter().all(|probe| probe.call(&request).is_to("v1")));
     thread::scope(|scope| {
         let changes = scope.spawn(|| {
             for _ in 0..5 {
-                stage.console.set_rules(rules.to_vec());
-                stage.console.set_rules(Vec::new());
+                fixture.admin.set_rules(rules.to_vec());
+                fixture.admin.set_rules(Vec::new());
             }
         });
         table::row(
@@ -93,13 +98,13 @@ fn no_request_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
                     requests.push(probe.call(&request));
                 }
                 let failed = requests.iter().filter(|call| call.error.is_some()).count();
-                Cell::judged(format!("{failed} of {}", requests.len()), failed == 0)
+                Cell::new(format!("{failed} of {}", requests.len()), failed == 0)
             },
         );
     });
 }
 
-fn judge(probe: &Probe, vectors: &[Vector]) -> Cell {
+fn evaluate(probe: &Probe, vectors: &[Vector]) -> Cell {
     let (mut passed, mut all) = (0, 0);
     for vector in vectors {
         let call = probe.call(&Request {
@@ -113,5 +118,5 @@ fn judge(probe: &Probe, vectors: &[Vector]) -> Cell {
             println!("{}, {}: {call:?}", probe.kind, vector.name);
         }
     }
-    Cell::judged(format!("{passed} of {all}"), passed == all)
+    Cell::new(format!("{passed} of {all}"), passed == all)
 }

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use crate::callers::probe::{Probe, Request, Setup};
-use crate::callers::{Edge, Ground, Kind, plain};
+use crate::callers::{Edge, Kind, TestEnv, plain};
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 use crate::table::{self, Cell};
 
 const USERS: usize = 100;
@@ -14,17 +14,17 @@ const USERS: usize = 100;
 /// The first and last buckets of the releases at 20 %.
 const BUCKETS: [u32; 4] = [0, 1_999, 2_000, 9_999];
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "a");
-    stage.add("v2", "b");
-    stage.add("v3", "c");
-    stage.console.weights(&[("v1", 80), ("v2", 20)]);
-    let ground = stage.ground(installs);
-    at_an_edge(&stage, &ground);
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "a");
+    fixture.add("v2", "b");
+    fixture.add("v3", "c");
+    fixture.admin.weights(&[("v1", 80), ("v2", 20)]);
+    let test_env = fixture.test_env(installs);
+    at_edge(&fixture, &test_env);
 
-    stage.console.weights(&[("v1", 80), ("v3", 20)]);
-    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
+    fixture.admin.weights(&[("v1", 80), ("v3", 20)]);
+    let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &Setup::default());
     table::row(
         "calls with a bucket that left its release",
         &probes,
@@ -38,15 +38,15 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
                 requests.iter().filter(|call| !call.is_to(release)).count()
             });
             let left: usize = left.sum();
-            Cell::judged(format!("{left} of 20"), left == 0)
+            Cell::new(format!("{left} of 20"), left == 0)
         },
     );
 }
 
 /// Starts with v2 at 20 %, and rolls it back.
-fn at_an_edge(stage: &Stage, ground: &Ground<'_>) {
-    let by_cookie = Edge::start_with(ground, "cookie", &["--sticky-cookie", "release"]);
-    let by_header = Edge::with_own_listener(ground, "header", &["--sticky-header", "x-user"]);
+fn at_edge(fixture: &Fixture, test_env: &TestEnv<'_>) {
+    let by_cookie = Edge::start_with(test_env, "cookie", &["--sticky-cookie", "release"]);
+    let by_header = Edge::with_own_listener(test_env, "header", &["--sticky-header", "x-user"]);
     let mut users = Vec::new();
     let mut first = Vec::new();
     for number in 0..USERS {
@@ -79,7 +79,7 @@ fn at_an_edge(stage: &Stage, ground: &Ground<'_>) {
         "{first:?}"
     );
 
-    stage.console.weights(&[("v1", 40), ("v2", 60)]);
+    fixture.admin.weights(&[("v1", 40), ("v2", 60)]);
     let second = releases();
     assert!(
         on_v2(&second).iter().all(|users| (30..90).contains(users)),
@@ -91,9 +91,9 @@ fn at_an_edge(stage: &Stage, ground: &Ground<'_>) {
     table::row(
         "users of an edge that returned to the old release while the share rose",
         &[Kind::Envoy],
-        |_| Cell::judged(returned.to_string(), returned == 0),
+        |_| Cell::new(returned.to_string(), returned == 0),
     );
 
-    stage.registry.print(&["rollback", SERVICE, "--wait"]);
+    fixture.registry.stdout(&["rollback", SERVICE, "--wait"]);
     assert!(releases().iter().all(|release| release == "v1"));
 }

@@ -10,54 +10,56 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 use trimtab_tests::eventually::wait_at_most;
 
 use crate::callers::Kind;
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::stage::Stage;
 
 /// These signals compare times or resources, and so would measure the machine.
 const IGNORED: &str = "--ignore=latency,in-flight,service,cpu,resource-growth";
 
 /// Only a test that fails waits this long.
-const VERDICT_WITHIN: Duration = Duration::from_secs(120);
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(crate) fn with_the_crate(installs: &Installs, directory: &Path) {
-    play(Kind::Crate, installs, directory);
+pub(crate) fn with_client_crate(installs: &Installs, directory: &Path) {
+    run(Kind::Crate, installs, directory);
 }
 
 pub(crate) fn through_envoy(installs: &Installs, directory: &Path) {
-    play(Kind::Envoy, installs, directory);
+    run(Kind::Envoy, installs, directory);
 }
 
 pub(crate) fn from_grpcio(installs: &Installs, directory: &Path) {
-    play(Kind::Grpcio, installs, directory);
+    run(Kind::Grpcio, installs, directory);
 }
 
 pub(crate) fn empty_field(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "v1-1");
-    stage
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "v1-1");
+    fixture
         .instances
-        .start(&stage.console, "v2", "v2-1", &["--no-title", "100%"]);
-    stage.call(&[Kind::Crate], installs);
-    let Rollout { state, message, .. } = roll_out(&stage, "1h");
+        .start(&fixture.admin, "v2", "v2-1", &["--no-title", "100%"]);
+    fixture.call(&[Kind::Crate], installs);
+    let Rollout { state, message, .. } = roll_out(&fixture, "1h");
     assert_eq!(state, i32::from(RolloutState::RolledBack), "{message}");
     let expected = "GetItem` lost the protobuf field number 1: it's missing from 0% of v1's responses and 100% of v2's";
     assert!(message.contains(expected), "{message}");
 }
 
-fn play(kind: Kind, installs: &Installs, directory: &Path) {
-    let mut stage = Stage::single(directory);
-    stage.add("v1", "v1-1");
+fn run(kind: Kind, installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::single(directory);
+    fixture.add("v1", "v1-1");
     let fails = ["--fail", "100%"];
-    stage.instances.start(&stage.console, "v2", "v2-1", &fails);
-    stage.call(&[kind], installs);
-    assert_rolled_back(&stage);
+    fixture
+        .instances
+        .start(&fixture.admin, "v2", "v2-1", &fails);
+    fixture.call(&[kind], installs);
+    assert_rolled_back(&fixture);
 }
 
 /// Starts a rollout of v2, which must be rolled back for its failed calls. Returns the reason.
-pub(super) fn assert_rolled_back(stage: &Stage) -> String {
+pub(super) fn assert_rolled_back(fixture: &Fixture) -> String {
     // No test lasts as long as this bake.
-    let rollout = roll_out(stage, "1h");
+    let rollout = roll_out(fixture, "1h");
     assert_eq!(
         (rollout.state(), rollout.cause()),
         (RolloutState::RolledBack, RolloutCause::Analysis),
@@ -78,15 +80,15 @@ pub(super) fn assert_rolled_back(stage: &Stage) -> String {
 
 /// Runs a rollout of v2 with one step, until it has shipped or is rolled back. A hold is no end:
 /// on a busy machine, the bake may have to wait for its calls.
-pub(super) fn roll_out(stage: &Stage, bake: &str) -> Rollout {
+pub(super) fn roll_out(fixture: &Fixture, bake: &str) -> Rollout {
     let start = ["rollout", "start", SERVICE, "v2"];
     let plan = ["--steps=50%", "--step-time=2s", "--bake", bake, IGNORED];
-    stage.registry.print(&[&start[..], &plan].concat());
-    let ended = wait_at_most(VERDICT_WITHIN, || {
-        let rollout = stage.console.status()?.rollout?;
+    fixture.registry.stdout(&[&start[..], &plan].concat());
+    let ended = wait_at_most(VERDICT_TIMEOUT, || {
+        let rollout = fixture.admin.status()?.rollout?;
         let state = rollout.state();
         matches!(state, RolloutState::Completed | RolloutState::RolledBack).then_some(rollout)
     });
-    let screen = || stage.registry.print(&["rollout", "status", SERVICE]);
+    let screen = || fixture.registry.stdout(&["rollout", "status", SERVICE]);
     ended.unwrap_or_else(|| panic!("the rollout has no verdict:\n{}", screen()))
 }

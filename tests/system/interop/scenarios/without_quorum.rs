@@ -6,9 +6,9 @@ use std::path::Path;
 use trimtab_tests::eventually::wait_until;
 
 use crate::callers::Kind;
+use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::requests::now;
-use crate::stage::Stage;
 
 const XDS_CLIENTS: [Kind; 5] = [
     Kind::Grpcio,
@@ -22,33 +22,34 @@ const XDS_CLIENTS: [Kind; 5] = [
 /// it again.
 const REQUESTS: usize = 15 * 300;
 
-pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::replicated(directory);
+pub(crate) fn run(installs: &Installs, directory: &Path) {
+    let mut fixture = Fixture::replicated(directory);
     for (group, id) in [
         ("v1", "v1-1"),
         ("v1", "v1-2"),
         ("v2", "v2-1"),
         ("v2", "v2-2"),
     ] {
-        stage.add(group, id);
+        fixture.add(group, id);
     }
-    stage.call(&XDS_CLIENTS, installs);
-    stage.console.weights(&[("v1", 50), ("v2", 50)]);
+    fixture.call(&XDS_CLIENTS, installs);
+    fixture.admin.weights(&[("v1", 50), ("v2", 50)]);
     for id in [1, 2] {
-        stage.registry.kill(id);
+        fixture.registry.kill(id);
     }
     let died = now();
     for id in ["v2-1", "v2-2"] {
-        stage.instances.kill(id);
+        fixture.instances.kill(id);
     }
-    for caller in &stage.callers {
-        let last = stage.turned(caller, died, "to call the other release", |call| {
-            call.error.is_none()
-        });
+    for caller in &fixture.callers {
+        let last =
+            fixture.wait_for_convergence(caller, died, "to call the other release", |call| {
+                call.error.is_none()
+            });
         println!("  {}: the last call failed after {last:.1} s", caller.kind);
     }
     let settled = now();
-    for caller in &stage.callers {
+    for caller in &fixture.callers {
         let what = format!("{REQUESTS} calls of {}", caller.kind);
         let requests = wait_until(&what, || caller.requests.newest(REQUESTS, settled));
         let failed = requests.iter().filter(|call| call.error.is_some());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::clock::micros;
 use crate::oracles::routes::Routes;
-use crate::oracles::{Broken, Counts, History};
+use crate::oracles::{Counts, History, Violations};
 use crate::record::{Call, Event};
 use crate::stalls;
 
@@ -13,42 +13,42 @@ use crate::stalls;
 /// but a busy machine can delay the caller itself.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
-pub(super) fn check(history: &History, broken: &mut Broken, counts: &mut Counts) {
+pub(super) fn check(history: &History, violations: &mut Violations, counts: &mut Counts) {
     let confirmed = confirmations(history);
-    let routes = Routes::of(history);
+    let routes = Routes::from_history(history);
     for (caller, events) in &history.callers {
         let requests: Vec<&Call> = events.iter().filter_map(call).collect();
         counts.requests += requests.len();
-        goes_on(caller, &requests, broken);
-        never_back(caller, events, broken);
+        check_progress(caller, &requests, violations);
+        check_monotonic(caller, events, violations);
         for call in requests {
-            let answer = match &call.answer {
-                Ok(answer) => answer,
+            let response = match &call.response {
+                Ok(response) => response,
                 Err(reason) => {
-                    broken.tell(
+                    violations.add(
                         "every call is answered",
-                        format!("{caller}, at {}: {reason}", call.begun),
+                        format!("{caller}, at {}: {reason}", call.started_at),
                     );
                     continue;
                 }
             };
-            if answer.revision < call.followed {
-                broken.tell(
+            if response.revision < call.followed {
+                violations.add(
                     "calls follow the newest view",
                     format!("{caller}: {call:?}"),
                 );
             }
-            let must = confirmed.partition_point(|(at, _)| *at < call.begun);
+            let must = confirmed.partition_point(|(at, _)| *at < call.started_at);
             let must = must.checked_sub(1).map_or(0, |last| confirmed[last].1);
-            if answer.revision < must {
-                broken.tell(
+            if response.revision < must {
+                violations.add(
                     "no call by an older view after its ack",
                     format!("{caller}: revision {must} was confirmed, then {call:?}"),
                 );
             }
-            let route = routes.at(answer.revision);
-            if route.is_some_and(|route| !route.contains(&format!("{:?}", answer.group))) {
-                broken.tell(
+            let route = routes.at(response.revision);
+            if route.is_some_and(|route| !route.contains(&format!("{:?}", response.group))) {
+                violations.add(
                     "a group at 0 gets nothing",
                     format!("{caller}, {route:?}: {call:?}"),
                 );
@@ -82,10 +82,10 @@ fn confirmations(history: &History) -> Vec<(u64, u64)> {
     all
 }
 
-fn goes_on(caller: &str, requests: &[&Call], broken: &mut Broken) {
+fn check_progress(caller: &str, requests: &[&Call], violations: &mut Violations) {
     let mut answered: Vec<u64> = requests
         .iter()
-        .filter(|call| call.answer.is_ok())
+        .filter(|call| call.response.is_ok())
         .map(|call| call.ended)
         .collect();
     answered.sort_unstable();
@@ -93,7 +93,7 @@ fn goes_on(caller: &str, requests: &[&Call], broken: &mut Broken) {
         let gap = (two[1] - two[0]).saturating_sub(stalls::within(two[0], two[1]));
         if gap > micros(GAP_MAX) {
             let gap = Duration::from_micros(gap);
-            broken.tell(
+            violations.add(
                 "traffic goes on",
                 format!("{caller}: no answer for {gap:?} from {}", two[0]),
             );
@@ -101,14 +101,14 @@ fn goes_on(caller: &str, requests: &[&Call], broken: &mut Broken) {
     }
 }
 
-fn never_back(caller: &str, events: &[Event], broken: &mut Broken) {
+fn check_monotonic(caller: &str, events: &[Event], violations: &mut Violations) {
     let mut newest = 0;
     for event in events {
         let Event::Follows { revision, .. } = event else {
             continue;
         };
         if *revision < newest {
-            broken.tell(
+            violations.add(
                 "no caller goes back",
                 format!("{caller}: from {newest} to {revision}"),
             );

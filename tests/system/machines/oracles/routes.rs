@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use trimtab_tests::history::Answered;
+use trimtab_tests::history::RouteResponse;
 
-use crate::oracles::{Broken, History, weights};
-use crate::parts::{SERVICE, route_text};
+use crate::actors::{SERVICE, route_text};
+use crate::oracles::{History, Violations, weights};
 use crate::record::Event;
 
 /// The route at each revision.
@@ -18,16 +18,16 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn of(history: &History) -> Self {
+    pub(super) fn from_history(history: &History) -> Self {
         let changes = history.routes.as_array().into_iter().flatten();
         let mut by_revision: BTreeMap<u64, String> = changes
             .filter_map(|change| Some((change["revision"].as_u64()?, weights(&change["after"])?)))
             .collect();
         let complete_from = by_revision.keys().next().copied().unwrap_or(u64::MAX);
         for event in &history.reader {
-            if let Event::Shown(shown) = event {
-                let route = by_revision.entry(shown.revision);
-                route.or_insert_with(|| route_text(&shown.weights));
+            if let Event::ObservedView(observed_view) = event {
+                let route = by_revision.entry(observed_view.revision);
+                route.or_insert_with(|| route_text(&observed_view.weights));
             }
         }
         Self {
@@ -46,19 +46,19 @@ impl Routes {
     }
 }
 
-pub(super) fn check(history: &History, broken: &mut Broken) {
-    let routes = Routes::of(history);
+pub(super) fn check(history: &History, violations: &mut Violations) {
+    let routes = Routes::from_history(history);
     for event in history.scripts.values().flatten() {
-        let Event::Asked(operation) = event else {
+        let Event::Requested(operation) = event else {
             continue;
         };
-        let Some(Answered::Changed(revision, told)) = &operation.answer else {
+        let Some(RouteResponse::Changed(revision, observed)) = &operation.response else {
             continue;
         };
         let kept = routes.by_revision.get(revision);
-        let was_told = told.get(SERVICE).map(|told| &told.route);
-        if *revision >= routes.complete_from && kept != was_told {
-            broken.tell(
+        let was_acknowledged = observed.get(SERVICE).map(|observed| &observed.route);
+        if *revision >= routes.complete_from && kept != was_acknowledged {
+            violations.add(
                 "acknowledged changes are kept",
                 format!("{operation:?} is in the history as {kept:?}"),
             );

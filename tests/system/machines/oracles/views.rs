@@ -5,59 +5,64 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_tests::history::Answered;
+use trimtab_tests::history::RouteResponse;
 
 use crate::clock::micros;
-use crate::oracles::{Broken, Counts, History};
-use crate::record::{Event, Question, Shown};
+use crate::oracles::{Counts, History, Violations};
+use crate::record::{Event, ObservedView, ReplicaRead};
 use crate::stalls;
 
 /// The maximum time between two answers of a replica, and the maximum delay of a change in its
 /// watches. A replica without a failure is much faster, even on a busy machine.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
-pub(super) fn check(history: &History, broken: &mut Broken, counts: &mut Counts) {
-    let shown: Vec<&Shown> = history.reader.iter().filter_map(shown).collect();
-    let reads: Vec<&Question> = history.reader.iter().filter_map(read).collect();
-    counts.views += shown.len();
+pub(super) fn check(history: &History, violations: &mut Violations, counts: &mut Counts) {
+    let observed_view: Vec<&ObservedView> =
+        history.reader.iter().filter_map(observed_view).collect();
+    let reads: Vec<&ReplicaRead> = history.reader.iter().filter_map(read).collect();
+    counts.views += observed_view.len();
     counts.reads += reads.len();
-    never_back(&shown, &reads, broken);
-    the_living_stay(history, &shown, broken);
-    the_dead_go(history, &shown, broken);
-    for replica in history.steady.iter().chain(&history.answering) {
-        reads_go_on(*replica, &reads, broken);
+    check_monotonic(&observed_view, &reads, violations);
+    check_live_instances_kept(history, &observed_view, violations);
+    check_dead_instances_removed(history, &observed_view, violations);
+    for replica in history.steady.iter().chain(&history.responsive) {
+        check_read_progress(*replica, &reads, violations);
     }
     for replica in &history.steady {
-        watches_go_on(*replica, history, &shown, broken);
+        check_watch_progress(*replica, history, &observed_view, violations);
     }
 }
 
-fn shown(event: &Event) -> Option<&Shown> {
+fn observed_view(event: &Event) -> Option<&ObservedView> {
     match event {
-        Event::Shown(shown) => Some(shown),
+        Event::ObservedView(observed_view) => Some(observed_view),
         _ => None,
     }
 }
 
-fn read(event: &Event) -> Option<&Question> {
+fn read(event: &Event) -> Option<&ReplicaRead> {
     match event {
-        Event::Question(read) => Some(read),
+        Event::ReplicaRead(read) => Some(read),
         _ => None,
     }
 }
 
-fn never_back(shown: &[&Shown], reads: &[&Question], broken: &mut Broken) {
+fn check_monotonic(
+    observed_view: &[&ObservedView],
+    reads: &[&ReplicaRead],
+    violations: &mut Violations,
+) {
     let mut newest = BTreeMap::<(&str, u64), u64>::new();
-    let shown = shown
+    let observed_view = observed_view
         .iter()
-        .map(|shown| (("watch", shown.replica), shown.revision));
+        .map(|observed_view| (("watch", observed_view.replica), observed_view.revision));
     let read = reads
         .iter()
-        .filter_map(|read| Some((("read", read.replica), *read.answer.as_ref().ok()?)));
-    for (key, revision) in shown.chain(read) {
+        .filter_map(|read| Some((("read", read.replica), *read.response.as_ref().ok()?)));
+    for (key, revision) in observed_view.chain(read) {
         let newest = newest.entry(key).or_default();
         if revision < *newest {
-            broken.tell(
+            violations.add(
                 "no replica goes back",
                 format!("{key:?}: from {newest} to {revision}"),
             );
@@ -66,49 +71,60 @@ fn never_back(shown: &[&Shown], reads: &[&Question], broken: &mut Broken) {
     }
 }
 
-fn the_living_stay(history: &History, shown: &[&Shown], broken: &mut Broken) {
-    for shown in shown.iter().filter(|shown| shown.at >= history.begun) {
+fn check_live_instances_kept(
+    history: &History,
+    observed_view: &[&ObservedView],
+    violations: &mut Violations,
+) {
+    for observed_view in observed_view
+        .iter()
+        .filter(|observed_view| observed_view.at >= history.started_at)
+    {
         for id in history
-            .living
+            .live_instances
             .iter()
-            .filter(|id| !shown.instances.contains_key(*id))
+            .filter(|id| !observed_view.instances.contains_key(*id))
         {
-            let (replica, revision) = (shown.replica, shown.revision);
+            let (replica, revision) = (observed_view.replica, observed_view.revision);
             let text = format!(
                 "{id} is missing on replica {replica} at revision {revision}, at {}",
-                shown.at
+                observed_view.at
             );
-            broken.tell("no living instance is removed", text);
+            violations.add("no living instance is removed", text);
         }
     }
 }
 
-fn the_dead_go(history: &History, shown: &[&Shown], broken: &mut Broken) {
+fn check_dead_instances_removed(
+    history: &History,
+    observed_view: &[&ObservedView],
+    violations: &mut Violations,
+) {
     for (id, killed) in &history.killed {
-        let gone = shown
-            .iter()
-            .filter(|shown| shown.at > *killed && !shown.instances.contains_key(id));
-        match gone.map(|shown| shown.at - killed).min() {
+        let gone = observed_view.iter().filter(|observed_view| {
+            observed_view.at > *killed && !observed_view.instances.contains_key(id)
+        });
+        match gone.map(|observed_view| observed_view.at - killed).min() {
             Some(after)
-                if after <= history.gone_within + stalls::within(*killed, killed + after) => {}
+                if after <= history.removal_timeout + stalls::within(*killed, killed + after) => {}
             after => {
                 let after = after.map(Duration::from_micros);
-                broken.tell("the dead go", format!("{id} was removed after {after:?}"));
+                violations.add("the dead go", format!("{id} was removed after {after:?}"));
             }
         }
     }
 }
 
-fn reads_go_on(replica: u64, reads: &[&Question], broken: &mut Broken) {
+fn check_read_progress(replica: u64, reads: &[&ReplicaRead], violations: &mut Violations) {
     let answered: Vec<u64> = (reads.iter())
-        .filter(|read| read.replica == replica && read.answer.is_ok())
+        .filter(|read| read.replica == replica && read.response.is_ok())
         .map(|read| read.ended)
         .collect();
     for two in answered.windows(2) {
         let gap = (two[1] - two[0]).saturating_sub(stalls::within(two[0], two[1]));
         if gap > micros(GAP_MAX) {
             let gap = Duration::from_micros(gap);
-            broken.tell(
+            violations.add(
                 "reads go on",
                 format!("replica {replica} was silent for {gap:?} from {}", two[0]),
             );
@@ -117,30 +133,35 @@ fn reads_go_on(replica: u64, reads: &[&Question], broken: &mut Broken) {
 }
 
 /// Checks that watches through `replica` receive each change in time.
-fn watches_go_on(replica: u64, history: &History, shown: &[&Shown], broken: &mut Broken) {
-    let own: Vec<&&Shown> = shown
+fn check_watch_progress(
+    replica: u64,
+    history: &History,
+    observed_view: &[&ObservedView],
+    violations: &mut Violations,
+) {
+    let own: Vec<&&ObservedView> = observed_view
         .iter()
-        .filter(|shown| shown.replica == replica)
+        .filter(|observed_view| observed_view.replica == replica)
         .collect();
     for event in history.scripts.values().flatten() {
-        let Event::Asked(operation) = event else {
+        let Event::Requested(operation) = event else {
             continue;
         };
-        let (Some(Answered::Changed(revision, _)), Some(returned)) =
-            (&operation.answer, operation.returned)
+        let (Some(RouteResponse::Changed(revision, _)), Some(returned)) =
+            (&operation.response, operation.returned)
         else {
             continue;
         };
         let first = own
             .iter()
-            .filter(|shown| shown.revision >= *revision)
-            .map(|shown| shown.at)
+            .filter(|observed_view| observed_view.revision >= *revision)
+            .map(|observed_view| observed_view.at)
             .min();
         let by = |at| returned + micros(GAP_MAX) + stalls::within(returned, at);
         if first.is_none_or(|at| at > by(at)) {
             let late = first.map(|at| Duration::from_micros(at.saturating_sub(returned)));
             let text = format!("replica {replica} showed revision {revision} after {late:?}");
-            broken.tell("watches go on", text);
+            violations.add("watches go on", text);
         }
     }
 }

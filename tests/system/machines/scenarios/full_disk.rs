@@ -9,52 +9,52 @@ use std::time::Duration;
 use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
 
-use crate::stage::{Setting, Stage};
+use crate::fixture::{Fixture, Settings};
 
 /// The size of the disk of each replica. The data of this scenario needs only a small part of it.
 const DISK: &str = "32m";
 
-pub(super) fn play(directory: &Path) -> String {
-    let mut stage = Stage::empty(directory, Setting::default());
-    stage.replicas.on_small_disks(DISK);
-    stage.start_replicas();
-    stage.set();
-    let leader = stage.leader();
-    let others = stage.replicas.others(&[leader]);
-    stage.steady = others.clone();
-    stage.answering = vec![leader];
-    let ballast = stage.replicas.data_dir(leader).join("ballast");
+pub(super) fn run(directory: &Path) -> String {
+    let mut fixture = Fixture::empty(directory, Settings::default());
+    fixture.replicas.on_small_disks(DISK);
+    fixture.start_replicas();
+    fixture.start_actors();
+    let leader = fixture.leader();
+    let others = fixture.replicas.others(&[leader]);
+    fixture.steady = others.clone();
+    fixture.responsive = vec![leader];
+    let ballast = fixture.replicas.data_dir(leader).join("ballast");
     fill(&ballast);
     wait_until("the replica to report that it is halted", || {
-        halted(&stage, leader).filter(|why| !why.is_empty())
+        halted(&fixture, leader).filter(|reason| !reason.is_empty())
     });
-    let why = halted(&stage, leader).unwrap_or_default();
-    let why = why.split(';').next().unwrap_or_default();
-    let probe = |stage: &Stage, path| stage.replicas.probe(&stage.network, leader, path);
-    let until_readiness = |stage: &Stage, code| {
-        wait_until(code, || (probe(stage, "/readyz") == code).then_some(()));
+    let reason = halted(&fixture, leader).unwrap_or_default();
+    let reason = reason.split(';').next().unwrap_or_default();
+    let probe = |fixture: &Fixture, path| fixture.replicas.probe(&fixture.network, leader, path);
+    let until_readiness = |fixture: &Fixture, code| {
+        wait_until(code, || (probe(fixture, "/readyz") == code).then_some(()));
     };
-    until_readiness(&stage, "503");
-    assert_eq!(probe(&stage, "/livez"), "200");
-    let outage = stage.changes_go_on();
-    stage.replicas.leader(&stage.network, &others);
+    until_readiness(&fixture, "503");
+    assert_eq!(probe(&fixture, "/livez"), "200");
+    let outage = fixture.wait_for_change();
+    fixture.replicas.leader(&fixture.network, &others);
     assert!(
-        stage.replicas.view(&stage.network, leader).is_some(),
+        fixture.replicas.view(&fixture.network, leader).is_some(),
         "replica {leader} does not answer"
     );
-    stage.let_run(Duration::from_secs(3));
+    fixture.run_for(Duration::from_secs(3));
     std::fs::remove_file(&ballast).expect("the file is removed");
     wait_until("the replica to continue", || {
-        halted(&stage, leader).filter(String::is_empty)
+        halted(&fixture, leader).filter(String::is_empty)
     });
-    until_readiness(&stage, "200");
+    until_readiness(&fixture, "200");
     // The replica must not continue while the disk is full.
-    let returns = stage
+    let returns = fixture
         .replicas
-        .said(leader, "the disk works again; this replica continues");
+        .count_log_lines(leader, "the disk works again; this replica continues");
     assert_eq!(returns, 1, "replica {leader} must continue exactly once");
-    let counts = stage.finish();
-    format!("{why:?}, changes went on after {outage:.1?}; {counts}")
+    let counts = fixture.finish();
+    format!("{reason:?}, changes went on after {outage:.1?}; {counts}")
 }
 
 /// Writes a file until the disk is full.
@@ -72,8 +72,8 @@ fn fill(path: &Path) {
 }
 
 /// The alarm of a halted replica. Empty if the replica is not halted, `None` if it does not answer.
-fn halted(stage: &Stage, id: u64) -> Option<String> {
-    let status: Value = stage.replicas.status(&stage.network, id)?;
+fn halted(fixture: &Fixture, id: u64) -> Option<String> {
+    let status: Value = fixture.replicas.status(&fixture.network, id)?;
     let mut alarms = status["alarms"]
         .as_array()?
         .iter()

@@ -6,30 +6,30 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::stage::{Setting, Stage};
+use crate::fixture::{Fixture, Settings};
 
-pub(super) fn play(directory: &Path) -> String {
-    let setting = Setting {
+pub(super) fn run(directory: &Path) -> String {
+    let settings = Settings {
         ttl: Duration::from_secs(3),
         // A short hold: mass-expiry protection alone would not keep the instances registered.
         mass_expiry_hold: Duration::from_secs(1),
-        ..Setting::default()
+        ..Settings::default()
     };
-    let mut stage = Stage::new(directory, setting);
-    let leader = stage.leader();
-    let others = stage.replicas.others(&[leader]);
-    stage.replicas.signal(leader, Signal::STOP);
-    let outage = stage.changes_go_on();
-    let next = stage.replicas.leader(&stage.network, &others);
-    stage.steady = vec![next];
-    stage.let_run(setting.ttl.mul_f64(2.0));
-    stage.replicas.signal(leader, Signal::CONT);
-    stage.replicas.caught_up(&stage.network, leader);
+    let mut fixture = Fixture::new(directory, settings);
+    let leader = fixture.leader();
+    let others = fixture.replicas.others(&[leader]);
+    fixture.replicas.signal(leader, Signal::STOP);
+    let outage = fixture.wait_for_change();
+    let next = fixture.replicas.leader(&fixture.network, &others);
+    fixture.steady = vec![next];
+    fixture.run_for(settings.ttl.mul_f64(2.0));
+    fixture.replicas.signal(leader, Signal::CONT);
+    fixture.replicas.caught_up(&fixture.network, leader);
 
-    let follower = stage.replicas.others(&[leader, next])[0];
-    stage.replicas.signal(follower, Signal::STOP);
-    stage.let_run(setting.ttl.mul_f64(2.0));
-    stage.replicas.signal(follower, Signal::CONT);
-    let counts = stage.finish();
+    let follower = fixture.replicas.others(&[leader, next])[0];
+    fixture.replicas.signal(follower, Signal::STOP);
+    fixture.run_for(settings.ttl.mul_f64(2.0));
+    fixture.replicas.signal(follower, Signal::CONT);
+    let counts = fixture.finish();
     format!("changes went on after {outage:.1?}; {counts}")
 }

@@ -7,44 +7,44 @@ use std::time::Duration;
 use trimtab_tests::eventually::wait_until;
 
 use crate::clock;
+use crate::fixture::{Fixture, Settings};
 use crate::replicas::host;
-use crate::stage::{Setting, Stage};
 
-pub(super) fn play(directory: &Path) -> String {
-    let mut stage = Stage::new(directory, Setting::default());
-    let kept = stage.leader();
-    let others = stage.replicas.others(&[kept]);
+pub(super) fn run(directory: &Path) -> String {
+    let mut fixture = Fixture::new(directory, Settings::default());
+    let kept = fixture.leader();
+    let others = fixture.replicas.others(&[kept]);
     for other in &others {
-        stage.network.unplug(&host(*other));
+        fixture.network.unplug(&host(*other));
     }
     let lost = clock::now();
     // Longer than the TTL. Without a quorum, the registry cannot remove instances.
-    stage.let_run(stage.setting.ttl.mul_f64(1.5));
+    fixture.run_for(fixture.settings.ttl.mul_f64(1.5));
     let knows = || {
-        let status = stage.replicas.status(&stage.network, kept)?;
+        let status = fixture.replicas.status(&fixture.network, kept)?;
         (status["has_quorum"] == false).then_some(())
     };
     wait_until(
         "the remaining replica to report that it has no quorum",
         knows,
     );
-    let view = stage.replicas.view(&stage.network, kept);
+    let view = fixture.replicas.view(&fixture.network, kept);
     assert!(
         view.is_some(),
         "replica {kept} does not answer without a quorum"
     );
     let back = clock::now();
     for other in &others {
-        stage.network.plug(&host(*other));
+        fixture.network.plug(&host(*other));
     }
-    stage.answering = vec![kept];
-    let acknowledged = stage.changes_within(lost, back);
+    fixture.responsive = vec![kept];
+    let acknowledged = fixture.changes_within(lost, back);
     assert_eq!(
         acknowledged, 0,
         "changes were acknowledged without a quorum"
     );
-    let outage = stage.changes_go_on();
-    let counts = stage.finish();
+    let outage = fixture.wait_for_change();
+    let counts = fixture.finish();
     let without = Duration::from_micros(back - lost);
     format!("{without:.1?} without quorum, changes went on {outage:.1?} after; {counts}")
 }

@@ -14,20 +14,20 @@ use crate::output::format::format_seconds;
 use crate::output::rollout::share;
 
 /// The exit code with which a command asks to be run again: `EX_TEMPFAIL` of sysexits.h.
-const ASK_AGAIN: i32 = 75;
+const EXIT_RETRY: i32 = 75;
 
 /// The exit codes of a shell for a command that is not executable, or not found.
-const NOT_STARTED: [i32; 2] = [126, 127];
+const EXIT_NOT_STARTED: [i32; 2] = [126, 127];
 
 /// The longest pause before a command runs again. If the step time is shorter, that is used.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// How long output is read after the shell has ended. A process that the shell started may keep the
 /// pipe open, so the end of the output may never come.
-const OUTPUT_WITHIN: Duration = Duration::from_secs(1);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct CheckResult {
     pub(super) outcome: Outcome,
     pub(super) output: String,
 }
@@ -43,31 +43,31 @@ pub(super) enum Outcome {
 /// The process of a check. Dropping it stops the command.
 struct Shell(Child);
 
-pub(super) async fn run(command: String, rollout: Rollout) -> Ended {
+pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
     let plan = rollout.plan();
-    let pause = plan.step_time().unwrap_or(PAUSE_MAX).min(PAUSE_MAX);
+    let backoff = plan.step_time().unwrap_or(BACKOFF_MAX).min(BACKOFF_MAX);
     let limit = plan.check_timeout().unwrap_or(Duration::MAX);
 
     let mut output = Vec::new();
     let attempts = async {
         loop {
             match attempt(&command, &rollout, &mut output).await {
-                Ok(status) if status.code() == Some(ASK_AGAIN) => sleep(pause).await,
-                ended => return ended,
+                Ok(status) if status.code() == Some(EXIT_RETRY) => sleep(backoff).await,
+                result => return result,
             }
         }
     };
 
     let outcome = match timeout(limit, attempts).await {
         Ok(Ok(status)) if status.success() => Outcome::Passed,
-        Ok(Ok(status)) if NOT_STARTED.map(Some).contains(&status.code()) => {
+        Ok(Ok(status)) if EXIT_NOT_STARTED.map(Some).contains(&status.code()) => {
             Outcome::Unknown(format!("could not be started: {status}"))
         }
         Ok(Ok(status)) => Outcome::Failed(status),
         Ok(Err(error)) => Outcome::Unknown(format!("could not be started: {error}")),
         Err(_) => Outcome::Unknown(format!("had no answer within {}", format_seconds(limit))),
     };
-    Ended {
+    CheckResult {
         outcome,
         output: String::from_utf8_lossy(&output).into_owned(),
     }
@@ -87,14 +87,14 @@ async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::
             let _ = io::stderr().write_all(&buffer[..length]);
         }
     };
-    let ended = async {
+    let exited = async {
         let _ = shell.0.wait().await;
-        sleep(OUTPUT_WITHIN).await;
+        sleep(OUTPUT_DRAIN_TIMEOUT).await;
     };
 
     tokio::select! {
         () = copy => {}
-        () = ended => {}
+        () = exited => {}
     }
     shell.0.wait().await
 }

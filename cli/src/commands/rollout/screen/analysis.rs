@@ -9,7 +9,7 @@ use trimtab_proto::v1::{
 };
 
 use crate::output::format::{format_count, format_duration};
-use crate::output::table::{BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, wrapped};
+use crate::output::table::{BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, wrapped};
 
 /// Longer names of groups do not fit into the heading of a column.
 const HEADING_CHARS_MAX: usize = 10;
@@ -18,7 +18,7 @@ const HEADING_CHARS_MAX: usize = 10;
 pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
     let mut text = wrapped(
         "signals:",
-        FAINT,
+        DIM,
         "a canary is worse if it exceeds both the ratio to its control and the margin",
     );
     for SignalRule {
@@ -40,7 +40,7 @@ pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::commands::rollout) enum Detail {
     /// Only the signals that are worse or inconclusive.
-    Deciding,
+    Relevant,
     All,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     let Some(analysis) = &target.analysis else {
         return String::new();
     };
-    let (shown, folded): (Vec<_>, Vec<_>) = analysis.signals.iter().partition(|signal| {
+    let (shown, collapsed): (Vec<_>, Vec<_>) = analysis.signals.iter().partition(|signal| {
         let is_settled = matches!(
             signal.verdict(),
             SignalVerdict::Pass | SignalVerdict::Skipped
@@ -87,8 +87,8 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     }
     text += &reasons(&shown, &rollout.message);
 
-    text += &names(&folded, SignalVerdict::Pass, "passes:", GOOD);
-    text + &names(&folded, SignalVerdict::Skipped, "not judged:", FAINT)
+    text += &names(&collapsed, SignalVerdict::Pass, "passes:", GOOD);
+    text + &names(&collapsed, SignalVerdict::Skipped, "not judged:", DIM)
 }
 
 /// Shows one row for each metric. `headings` name the columns of the two compared values. The text
@@ -101,14 +101,14 @@ fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> Strin
     let [value, compared] = headings.each_ref().map(|heading| format!(">{heading}"));
     let mut table = Table::new(&["SIGNAL", "ANSWER", step, &value, &compared, ">THRESHOLD"]);
     for signal in signals {
-        let (answer, style) = answer(signal);
+        let (verdict, style) = verdict_label(signal);
         let mut metrics = signal.metrics.iter().map(cells);
 
-        let mut first = vec![signal.name.as_str().into(), Cell::styled(answer, style)];
+        let mut first = vec![signal.name.as_str().into(), Cell::styled(verdict, style)];
         first.extend(metrics.next().into_iter().flatten());
-        table.row_of(first);
+        table.row_from_vec(first);
         for metric in metrics {
-            table.row_of(["".into(), "".into()].into_iter().chain(metric).collect());
+            table.row_from_vec(["".into(), "".into()].into_iter().chain(metric).collect());
         }
     }
     table.fit(2, 14);
@@ -133,15 +133,15 @@ fn reasons(signals: &[&SignalResult], headline: &str) -> String {
 
     paragraphs
         .iter()
-        .map(|(names, first)| wrapped(&format!("{names}:"), answer(first).1, &first.message))
+        .map(|(names, first)| wrapped(&format!("{names}:"), verdict_label(first).1, &first.message))
         .collect()
 }
 
 /// One line with the names of the signals that have this answer. Empty if none has.
-fn names(signals: &[&SignalResult], answer: SignalVerdict, label: &str, style: Style) -> String {
+fn names(signals: &[&SignalResult], verdict: SignalVerdict, label: &str, style: Style) -> String {
     let names: Vec<&str> = signals
         .iter()
-        .filter(|signal| signal.verdict() == answer)
+        .filter(|signal| signal.verdict() == verdict)
         .map(|signal| signal.name.as_str())
         .collect();
     if names.is_empty() {
@@ -150,21 +150,21 @@ fn names(signals: &[&SignalResult], answer: SignalVerdict, label: &str, style: S
     wrapped(label, style, &names.join(", "))
 }
 
-fn answer(signal: &SignalResult) -> (&'static str, Style) {
+fn verdict_label(signal: &SignalResult) -> (&'static str, Style) {
     match signal.verdict() {
         SignalVerdict::Pass => ("passes", GOOD),
         SignalVerdict::Inconclusive => ("inconclusive", NOTICE),
         SignalVerdict::Fail => ("WORSE", BAD),
-        SignalVerdict::Skipped => ("not judged", FAINT),
+        SignalVerdict::Skipped => ("not judged", DIM),
         SignalVerdict::Unspecified => ("unknown", NOTICE),
     }
 }
 
 fn cells(metric: &Metric) -> [Cell; 4] {
     let format_value = |value: Option<f64>| match (value, metric.unit()) {
-        (None, _) => NOTHING.to_owned(),
+        (None, _) => PLACEHOLDER.to_owned(),
         (Some(count), MetricUnit::Count) => format_count(count as u64),
-        (Some(part), MetricUnit::Ratio) => format!("{:.2}%", part * 100.0),
+        (Some(ratio), MetricUnit::Ratio) => format!("{:.2}%", ratio * 100.0),
         (Some(millis), MetricUnit::Milliseconds) => {
             format_duration(Duration::from_micros((millis * 1e3) as u64))
         }

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::commands::run::ending::{ChildExit, Ending, Rejection};
-use crate::commands::run::event::{DesiredStatus, Effect, Input, Moment, RegistryEvent, Rules};
+use crate::commands::run::event::{
+    DesiredStatus, Effect, Elapsed, Input, RegistryEvent, SupervisorConfig,
+};
 use crate::commands::run::log_event::LogEvent;
 use crate::commands::run::readiness::Thresholds;
-use crate::commands::run::supervisor::{LEAVE_WITHIN, Supervisor};
+use crate::commands::run::supervisor::{DEREGISTER_TIMEOUT, Supervisor};
+use crate::commands::run::termination::{ChildExit, Rejection, Termination};
 
 const START: Duration = Duration::from_secs(60);
 const DRAIN: Duration = Duration::from_secs(10);
@@ -20,105 +22,105 @@ const STOP: Duration = Duration::from_secs(8);
 /// The additional time that the machine may take for an answer.
 const SLACK: Duration = Duration::from_secs(1);
 
-fn rules() -> Rules {
-    Rules {
+fn config() -> SupervisorConfig {
+    SupervisorConfig {
         is_port_open: false,
-        start_within: START,
+        start_timeout: START,
         check_interval: Duration::from_secs(2),
         thresholds: Thresholds {
             failure_threshold: NonZeroU32::new(3).unwrap(),
             success_threshold: NonZeroU32::new(1).unwrap(),
         },
-        drain_within: DRAIN,
+        drain_timeout: DRAIN,
         drain_delay: DELAY,
-        stop_within: STOP,
+        stop_timeout: STOP,
     }
 }
 
 /// A supervisor with a simulated program, the time, and all effects so far.
-struct World {
+struct Fixture {
     supervisor: Supervisor,
-    now: Moment,
-    lives: bool,
+    now: Elapsed,
+    is_alive: bool,
     status: DesiredStatus,
     /// Whether a check passed.
     passed: bool,
-    stopping_began: Option<Moment>,
-    ended: Option<Ending>,
+    stop_requested_at: Option<Elapsed>,
+    ended: Option<Termination>,
     logged: Vec<LogEvent>,
-    done: Vec<Effect>,
+    executed: Vec<Effect>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let mut world = Self {
-            supervisor: Supervisor::new(rules()),
-            now: Moment::ZERO,
-            lives: false,
+        let mut fixture = Self {
+            supervisor: Supervisor::new(config()),
+            now: Elapsed::ZERO,
+            is_alive: false,
             status: DesiredStatus::Absent,
             passed: false,
-            stopping_began: None,
+            stop_requested_at: None,
             ended: None,
             logged: Vec::new(),
-            done: Vec::new(),
+            executed: Vec::new(),
         };
-        world.give(Input::Tick);
-        world
+        fixture.step(Input::Tick);
+        fixture
     }
 
-    /// Like [`World::new`], but its check has passed and it is registered.
+    /// Like [`Fixture::new`], but its check has passed and it is registered.
     fn serving() -> Self {
-        let mut world = Self::new();
-        world.check(true);
-        world.tell(RegistryEvent::Registered);
-        world
+        let mut fixture = Self::new();
+        fixture.check(true);
+        fixture.notify(RegistryEvent::Registered);
+        fixture
     }
 
-    fn give(&mut self, input: Input) {
+    fn step(&mut self, input: Input) {
         let effects = self.supervisor.step(self.now, input);
-        self.carry_out(effects);
+        self.execute(effects);
     }
 
-    fn carry_out(&mut self, effects: VecDeque<Effect>) {
+    fn execute(&mut self, effects: VecDeque<Effect>) {
         for effect in effects {
             assert_eq!(self.ended, None, "{effect:?} after the end");
             match &effect {
                 Effect::Start => {
-                    assert!(!self.lives, "two at once");
+                    assert!(!self.is_alive, "two at once");
                     assert_eq!(self.status, DesiredStatus::Absent);
-                    assert_eq!(self.stopping_began, None, "started after it was to stop");
-                    self.lives = true;
+                    assert_eq!(self.stop_requested_at, None, "started after it was to stop");
+                    self.is_alive = true;
                 }
-                Effect::Check | Effect::Count(_) | Effect::ReportCertificate(_) => {}
+                Effect::Check | Effect::CountConnections(_) | Effect::ReportCertificate(_) => {}
                 Effect::SetStatus(DesiredStatus::Exited(_)) => {
-                    assert!(!self.lives, "exited, but it runs");
+                    assert!(!self.is_alive, "exited, but it runs");
                     self.status = DesiredStatus::Absent;
                 }
                 Effect::SetStatus(status) => {
                     if *status != DesiredStatus::Absent {
-                        assert!(self.lives, "{status:?} of one that is dead");
+                        assert!(self.is_alive, "{status:?} of one that is dead");
                         let is_starting = matches!(status, DesiredStatus::Unready(_));
                         assert!(self.passed || is_starting, "{status:?} without a check");
                     }
                     self.status = status.clone();
                 }
-                Effect::Stop | Effect::Kill => assert!(self.lives),
+                Effect::Stop | Effect::Kill => assert!(self.is_alive),
                 Effect::Log(event) => self.logged.push(event.clone()),
-                Effect::End(ending) => {
-                    assert!(!self.lives, "ended before the program");
+                Effect::Terminate(termination) => {
+                    assert!(!self.is_alive, "ended before the program");
                     assert_eq!(self.status, DesiredStatus::Absent);
-                    self.ended = Some(ending.clone());
+                    self.ended = Some(termination.clone());
                 }
             }
-            self.done.push(effect.clone());
+            self.executed.push(effect.clone());
             if effect == Effect::Start {
-                self.give(Input::Started(4711));
+                self.step(Input::Started(4711));
             }
         }
     }
 
     fn check(&mut self, passed: bool) {
-        if passed && self.lives {
+        if passed && self.is_alive {
             self.passed = true;
         }
         let result = if passed {
@@ -126,22 +128,22 @@ impl World {
         } else {
             Err("refused".into())
         };
-        self.give(Input::Checked(result));
+        self.step(Input::Checked(result));
     }
 
-    fn tell(&mut self, news: RegistryEvent) {
-        self.give(Input::Registry(news));
+    fn notify(&mut self, event: RegistryEvent) {
+        self.step(Input::Registry(event));
     }
 
-    fn ask_to_stop(&mut self) {
-        self.stopping_began.get_or_insert(self.now);
-        self.give(Input::StopAsked);
+    fn request_stop(&mut self) {
+        self.stop_requested_at.get_or_insert(self.now);
+        self.step(Input::StopRequested);
     }
 
     fn exit(&mut self, exit: ChildExit) {
-        if self.lives {
-            self.lives = false;
-            self.give(Input::Exited(exit));
+        if self.is_alive {
+            self.is_alive = false;
+            self.step(Input::Exited(exit));
             assert_eq!(
                 self.status,
                 DesiredStatus::Absent,
@@ -150,22 +152,26 @@ impl World {
         }
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let until = self.now + time;
-        let mut at_once = 0;
+        let mut immediate_wakes = 0;
         while let Some(wake) = self.supervisor.next_wake().filter(|wake| *wake <= until) {
-            at_once = if wake <= self.now { at_once + 1 } else { 0 };
-            assert!(at_once < 4, "it does not come to rest");
+            immediate_wakes = if wake <= self.now {
+                immediate_wakes + 1
+            } else {
+                0
+            };
+            assert!(immediate_wakes < 4, "it does not come to rest");
             self.now = self.now.max(wake);
-            self.give(Input::Tick);
+            self.step(Input::Tick);
         }
         self.now = until;
     }
 
     fn take(&mut self) -> Vec<Effect> {
-        let mut done = std::mem::take(&mut self.done);
-        done.retain(|effect| !matches!(effect, Effect::Log(_)));
-        done
+        let mut executed = std::mem::take(&mut self.executed);
+        executed.retain(|effect| !matches!(effect, Effect::Log(_)));
+        executed
     }
 }
 
@@ -175,105 +181,105 @@ fn status(status: DesiredStatus) -> Effect {
 
 #[test]
 fn callers_let_go_before_the_program_is_told_and_the_registry_forgets_it_last() {
-    let mut world = World::serving();
-    world.take();
-    world.ask_to_stop();
-    assert_eq!(world.take(), [status(DesiredStatus::Draining)]);
-    world.pass(DRAIN / 2);
-    assert_eq!(world.take(), []);
-    world.tell(RegistryEvent::Drained(Ok(Vec::new())));
-    assert_eq!(world.take(), [Effect::Count(DELAY)]);
+    let mut fixture = Fixture::serving();
+    fixture.take();
+    fixture.request_stop();
+    assert_eq!(fixture.take(), [status(DesiredStatus::Draining)]);
+    fixture.advance(DRAIN / 2);
+    assert_eq!(fixture.take(), []);
+    fixture.notify(RegistryEvent::Drained(Ok(Vec::new())));
+    assert_eq!(fixture.take(), [Effect::CountConnections(DELAY)]);
     for open in [Ok(2), Err("no table".into())] {
-        world.give(Input::Counted(open));
-        assert!(matches!(world.take()[..], [Effect::Count(_)]));
+        fixture.step(Input::ConnectionsCounted(open));
+        assert!(matches!(fixture.take()[..], [Effect::CountConnections(_)]));
     }
-    world.give(Input::Counted(Ok(0)));
-    assert_eq!(world.take(), [Effect::Stop]);
-    world.exit(ChildExit::Signal(15));
-    assert_eq!(world.take(), [status(DesiredStatus::Absent)]);
-    world.tell(RegistryEvent::Left(Ok(())));
-    let end = Effect::End(Ending::Child(ChildExit::Signal(15)));
-    assert_eq!(world.take(), [end]);
+    fixture.step(Input::ConnectionsCounted(Ok(0)));
+    assert_eq!(fixture.take(), [Effect::Stop]);
+    fixture.exit(ChildExit::Signal(15));
+    assert_eq!(fixture.take(), [status(DesiredStatus::Absent)]);
+    fixture.notify(RegistryEvent::Deregistered(Ok(())));
+    let end = Effect::Terminate(Termination::Child(ChildExit::Signal(15)));
+    assert_eq!(fixture.take(), [end]);
 }
 
 #[test]
 fn each_further_request_skips_one_wait() {
-    let mut world = World::serving();
-    world.ask_to_stop();
-    world.take();
-    world.ask_to_stop();
-    assert_eq!(world.take(), [Effect::Stop]);
-    world.ask_to_stop();
-    assert_eq!(world.take(), [Effect::Kill]);
-    world.ask_to_stop();
-    assert_eq!(world.take(), []);
-    world.exit(ChildExit::Signal(9));
-    world.take();
-    world.ask_to_stop();
-    let end = Effect::End(Ending::Child(ChildExit::Signal(9)));
-    assert_eq!(world.take(), [end]);
+    let mut fixture = Fixture::serving();
+    fixture.request_stop();
+    fixture.take();
+    fixture.request_stop();
+    assert_eq!(fixture.take(), [Effect::Stop]);
+    fixture.request_stop();
+    assert_eq!(fixture.take(), [Effect::Kill]);
+    fixture.request_stop();
+    assert_eq!(fixture.take(), []);
+    fixture.exit(ChildExit::Signal(9));
+    fixture.take();
+    fixture.request_stop();
+    let end = Effect::Terminate(Termination::Child(ChildExit::Signal(9)));
+    assert_eq!(fixture.take(), [end]);
 }
 
 #[test]
 fn neither_callers_nor_the_program_nor_the_registry_hold_up_the_end() {
-    let mut world = World::serving();
-    world.ask_to_stop();
-    world.take();
-    world.pass(DRAIN + SLACK);
-    assert_eq!(world.take(), [Effect::Stop]);
-    world.pass(STOP);
-    assert_eq!(world.take(), [Effect::Kill]);
-    world.exit(ChildExit::Signal(9));
-    world.pass(LEAVE_WITHIN);
-    assert!(world.ended.is_some());
+    let mut fixture = Fixture::serving();
+    fixture.request_stop();
+    fixture.take();
+    fixture.advance(DRAIN + SLACK);
+    assert_eq!(fixture.take(), [Effect::Stop]);
+    fixture.advance(STOP);
+    assert_eq!(fixture.take(), [Effect::Kill]);
+    fixture.exit(ChildExit::Signal(9));
+    fixture.advance(DEREGISTER_TIMEOUT);
+    assert!(fixture.ended.is_some());
 }
 
 #[test]
 fn trouble_with_the_registry_is_told_once() {
-    let mut world = World::new();
-    world.check(true);
+    let mut fixture = Fixture::new();
+    fixture.check(true);
     for _ in 0..3 {
-        world.tell(RegistryEvent::Unregistered("nobody there".into()));
+        fixture.notify(RegistryEvent::RegistrationFailed("nobody there".into()));
     }
-    world.tell(RegistryEvent::Registered);
-    let told = |event: &&LogEvent| matches!(event, LogEvent::RegistrationFailed { .. });
-    assert_eq!(world.logged.iter().filter(told).count(), 1);
+    fixture.notify(RegistryEvent::Registered);
+    let reported = |event: &&LogEvent| matches!(event, LogEvent::RegistrationFailed { .. });
+    assert_eq!(fixture.logged.iter().filter(reported).count(), 1);
 }
 
 #[derive(Debug, Clone)]
-enum Happening {
+enum Action {
     Checked(bool),
-    Counted(usize),
-    StopAsked,
+    ConnectionsCounted(usize),
+    StopRequested,
     Exited(ChildExit),
-    Told(RegistryEvent),
-    Passed(u64),
+    Registry(RegistryEvent),
+    Advance(u64),
 }
 
-fn news() -> impl Strategy<Value = RegistryEvent> {
+fn registry_event() -> impl Strategy<Value = RegistryEvent> {
     prop_oneof![
         Just(RegistryEvent::Announced),
         Just(RegistryEvent::Registered),
-        Just(RegistryEvent::Unregistered("away".into())),
-        Just(RegistryEvent::StatusNotSent("away".into())),
+        Just(RegistryEvent::RegistrationFailed("away".into())),
+        Just(RegistryEvent::StatusUpdateFailed("away".into())),
         Just(RegistryEvent::Rejected(Rejection::Invalid(
             "service".into()
         ))),
         Just(RegistryEvent::Retired),
         Just(RegistryEvent::Drained(Ok(Vec::new()))),
         Just(RegistryEvent::Drained(Err("away".into()))),
-        Just(RegistryEvent::Left(Ok(()))),
+        Just(RegistryEvent::Deregistered(Ok(()))),
     ]
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        6 => any::<bool>().prop_map(Happening::Checked),
-        2 => (0_usize..2).prop_map(Happening::Counted),
-        1 => Just(Happening::StopAsked),
-        2 => (0_u8..3).prop_map(|code| Happening::Exited(ChildExit::Code(code))),
-        3 => news().prop_map(Happening::Told),
-        6 => (0_u64..20_000).prop_map(Happening::Passed),
+        6 => any::<bool>().prop_map(Action::Checked),
+        2 => (0_usize..2).prop_map(Action::ConnectionsCounted),
+        1 => Just(Action::StopRequested),
+        2 => (0_u8..3).prop_map(|code| Action::Exited(ChildExit::Code(code))),
+        3 => registry_event().prop_map(Action::Registry),
+        6 => (0_u64..20_000).prop_map(Action::Advance),
     ]
 }
 
@@ -281,23 +287,23 @@ proptest! {
     /// The function that executes the effects asserts what must never happen.
     #[test]
     fn whatever_happens_it_ends_in_time_once_asked(
-        happenings in prop::collection::vec(happening(), 0..60),
+        actions in prop::collection::vec(action(), 0..60),
     ) {
-        let mut world = World::new();
-        for happening in happenings {
-            match happening {
-                Happening::Checked(passed) => world.check(passed),
-                Happening::Counted(open) => world.give(Input::Counted(Ok(open))),
-                Happening::StopAsked => world.ask_to_stop(),
-                Happening::Exited(exit) => world.exit(exit),
-                Happening::Told(news) => world.tell(news),
-                Happening::Passed(millis) => world.pass(Duration::from_millis(millis)),
+        let mut fixture = Fixture::new();
+        for action in actions {
+            match action {
+                Action::Checked(passed) => fixture.check(passed),
+                Action::ConnectionsCounted(open) => fixture.step(Input::ConnectionsCounted(Ok(open))),
+                Action::StopRequested => fixture.request_stop(),
+                Action::Exited(exit) => fixture.exit(exit),
+                Action::Registry(event) => fixture.notify(event),
+                Action::Advance(millis) => fixture.advance(Duration::from_millis(millis)),
             }
         }
-        world.ask_to_stop();
-        world.pass(DRAIN + SLACK + STOP);
-        world.exit(ChildExit::Signal(9));
-        world.pass(LEAVE_WITHIN);
-        prop_assert!(world.ended.is_some(), "{:?}", world.supervisor);
+        fixture.request_stop();
+        fixture.advance(DRAIN + SLACK + STOP);
+        fixture.exit(ChildExit::Signal(9));
+        fixture.advance(DEREGISTER_TIMEOUT);
+        prop_assert!(fixture.ended.is_some(), "{:?}", fixture.supervisor);
     }
 }

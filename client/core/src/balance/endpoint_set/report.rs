@@ -26,10 +26,11 @@ impl<C: Connection> EndpointSet<C> {
                 let why = format!("{failures} consecutive calls failed");
                 ("consecutive_failures", why)
             }
-            EjectionReason::SuccessRate { own, mean } => {
-                let own = own * 100.0;
+            EjectionReason::SuccessRate { observed, mean } => {
+                let observed = observed * 100.0;
                 let mean = mean * 100.0;
-                let why = format!("{own:.1} % of its calls succeeded, of its group {mean:.1} %");
+                let why =
+                    format!("{observed:.1} % of its calls succeeded, of its group {mean:.1} %");
                 ("success_rate", why)
             }
         };

@@ -22,19 +22,20 @@ impl<C: Connection> EndpointSet<C> {
         rng: &mut impl Rng,
     ) -> Box<[GroupPicker<C>]> {
         let view = &self.view;
-        self.rule_states.retain(|group, _| view.rules.names(group));
+        self.rule_states
+            .retain(|group, _| view.rules.targets(group));
 
         let mut pickers = Vec::new();
         for group in view
             .groups
             .iter()
-            .filter(|group| view.rules.names(&group.name))
+            .filter(|group| view.rules.targets(&group.name))
         {
             let load = self.loads.by_rule(&group.name);
             let mut candidates = self.candidates(group);
             let mut endpoints = Vec::with_capacity(candidates.len());
             for candidate in &mut candidates {
-                candidate.target = Arc::new(candidate.target.counting_in(Arc::clone(&load)));
+                candidate.target = Arc::new(candidate.target.with_group_load(Arc::clone(&load)));
                 endpoints.push(Arc::clone(&candidate.target));
             }
 

@@ -135,8 +135,11 @@ fn bad_success_rate_ejects_at_the_end_of_the_interval() {
     assert!(group.detect().is_empty());
     group.now += INTERVAL;
     match group.detect()[..] {
-        [Some((EjectionReason::SuccessRate { own, mean }, _))] => {
-            assert!((own - 0.75).abs() < 1e-9 && mean > 0.95, "{own} of {mean}");
+        [Some((EjectionReason::SuccessRate { observed, mean }, _))] => {
+            assert!(
+                (observed - 0.75).abs() < 1e-9 && mean > 0.95,
+                "{observed} of {mean}"
+            );
         }
         ref other => panic!("{other:?}"),
     }
@@ -236,8 +239,8 @@ proptest! {
             let before = group.ejected();
             group.detect();
             let serving = group.is_connected.iter().filter(|up| **up).count();
-            let part = serving * percent as usize / 100;
-            let most = part.max(1).min(serving.saturating_sub(1));
+            let fraction = serving * percent as usize / 100;
+            let most = fraction.max(1).min(serving.saturating_sub(1));
             prop_assert!(group.ejected() <= most.max(before));
             for (endpoint, ejected_at) in ejected_at.iter_mut().enumerate() {
                 if !group.counters[endpoint].is_ejected() {

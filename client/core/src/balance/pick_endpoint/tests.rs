@@ -9,12 +9,12 @@ use super::*;
 use crate::balance::test_support::{FakeConnection, endpoint_set, rng};
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
-type Pickable = Picker<Arc<Endpoint<FakeConnection>>>;
+type TestPicker = Picker<Arc<Endpoint<FakeConnection>>>;
 
 const NAMES: [&str; 4] = ["v1", "v2", "v3", "v4"];
 
 /// Each group has this weight and this number of instances. All instances are connected.
-fn picker(groups: &[(u32, usize)]) -> Pickable {
+fn picker(groups: &[(u32, usize)]) -> TestPicker {
     let now = Instant::now();
     let instance = |group: &str, number: usize| Instance {
         id: format!("{group}-{number}").into(),
@@ -46,7 +46,7 @@ fn picker(groups: &[(u32, usize)]) -> Pickable {
 }
 
 /// The groups of a call's attempts. All attempts fail.
-fn groups_of_attempts(picker: &Pickable, attempts: usize) -> Vec<Arc<str>> {
+fn attempt_groups(picker: &TestPicker, attempts: usize) -> Vec<Arc<str>> {
     let (mut choice, mut tried) = (None, Vec::new());
     let (mut rng, now, affinity) = (rng(), Instant::now(), Affinity::default());
     let attempts = (1..=attempts).map(|number| {
@@ -64,10 +64,10 @@ fn groups_of_attempts(picker: &Pickable, attempts: usize) -> Vec<Arc<str>> {
 }
 
 /// The groups of the three attempts of failing calls, and the number of calls for each sequence.
-fn paths(picker: &Pickable, requests: usize) -> BTreeMap<String, usize> {
+fn paths(picker: &TestPicker, requests: usize) -> BTreeMap<String, usize> {
     let mut paths = BTreeMap::new();
     for _ in 0..requests {
-        let path = groups_of_attempts(picker, 3).join(" ");
+        let path = attempt_groups(picker, 3).join(" ");
         *paths.entry(path).or_default() += 1;
     }
     paths
@@ -114,13 +114,13 @@ proptest! {
     #[test]
     fn retries_do_not_change_the_shares(weight in 1_u32..10_000, small in 1_usize..4, often in 1_usize..5) {
         let picker = picker(&[(10_000 - weight, 5), (weight, small)]);
-        let mut of_second = 0_u32;
+        let mut second_count = 0_u32;
         for call in 1_u32..=500 {
             let attempts = if (call as usize).is_multiple_of(often) { 3 } else { 1 };
-            let groups = groups_of_attempts(&picker, attempts);
-            of_second += u32::from(*groups[0] == *"v2");
+            let groups = attempt_groups(&picker, attempts);
+            second_count += u32::from(*groups[0] == *"v2");
             let due = f64::from(call * weight) / 10_000.0;
-            prop_assert!((f64::from(of_second) - due).abs() <= 2.0);
+            prop_assert!((f64::from(second_count) - due).abs() <= 2.0);
         }
     }
 }

@@ -8,7 +8,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::balance::endpoint_stats::ConnectionState::{Connected, Connecting, Disconnected};
-use crate::balance::test_support::{Fake, config, group, pick, picker, requests_by_group, rng};
+use crate::balance::test_support::{
+    FakeEndpoint, config, group, pick, picker, requests_by_group, rng,
+};
 use crate::policy::{Balancing, FallbackPolicy};
 use crate::view::GroupState::{Active, Dark, Retiring, RolledBack, Standby};
 
@@ -140,11 +142,11 @@ fn retry_avoids_endpoints_that_hang() {
     let picker = picker(vec![group("v1", Active, 10_000, &[Connected; 6])]);
     let (mut rng, now) = (rng(), Instant::now());
     for hanging in 0..3 {
-        let is_hanging = |endpoint: &Fake| endpoint.number == hanging;
+        let is_hanging = |endpoint: &FakeEndpoint| endpoint.number == hanging;
         let endpoint = picker.pick(0, None, is_hanging, now, &mut rng).unwrap();
         (0..3).for_each(|_| endpoint.stats.request_started());
     }
-    let is_untried = |endpoint: &Fake| endpoint.number != 0;
+    let is_untried = |endpoint: &FakeEndpoint| endpoint.number != 0;
     let retries = (0..10_000).filter(|_| {
         let endpoint = picker.pick_for_retry(0, None, is_untried, now, &mut rng);
         endpoint.unwrap().number < 3
@@ -165,7 +167,7 @@ fn other_groups_are_picked_by_share_if_they_have_an_accepted_endpoint() {
     let (mut rng, now) = (rng(), Instant::now());
     let mut counts = BTreeMap::<&str, u32>::new();
     for _ in 0..10_000 {
-        let accepts = |endpoint: &Fake| endpoint.group != "v3";
+        let accepts = |endpoint: &FakeEndpoint| endpoint.group != "v3";
         let endpoint = picker.pick_other_group(Some(0), None, accepts, now, &mut rng);
         *counts.entry(endpoint.unwrap().group).or_default() += 1;
     }
@@ -196,20 +198,20 @@ fn calls_follow_capacity_under_load_and_without() {
 #[test]
 fn equal_endpoints_share_few_calls_evenly() {
     const WINDOW_REQUESTS: u64 = 250;
-    let (mut rng, begun) = (rng(), Instant::now());
+    let (mut rng, started) = (rng(), Instant::now());
     let picker = picker(vec![group("v1", Active, 10_000, &[Connected; 3])]);
-    let mut in_flight: Vec<(Duration, Duration, Fake)> = Vec::new();
+    let mut in_flight: Vec<(Duration, Duration, FakeEndpoint)> = Vec::new();
     let mut counts = [0_u64; 3];
     for call in 1..=20 * WINDOW_REQUESTS {
         let now = Duration::from_millis(call * 20);
         in_flight.retain(|(end, latency, endpoint)| {
             if *end <= now {
                 endpoint.stats.request_ended();
-                endpoint.stats.latency().record(begun + *end, *latency);
+                endpoint.stats.latency().record(started + *end, *latency);
             }
             *end > now
         });
-        let endpoint = picker.pick(0, None, |_| true, begun + now, &mut rng);
+        let endpoint = picker.pick(0, None, |_| true, started + now, &mut rng);
         let endpoint = endpoint.unwrap();
         endpoint.stats.request_started();
         counts[endpoint.number] += 1;
@@ -235,7 +237,7 @@ fn slow_endpoint_gets_no_calls_until_it_is_tried_again() {
         .iter()
         .map(|candidate| Arc::clone(&candidate.stats));
     let stats: Vec<_> = stats.collect();
-    let (picker, mut rng, begun) = (picker(vec![group]), rng(), Instant::now());
+    let (picker, mut rng, started) = (picker(vec![group]), rng(), Instant::now());
     let mut requests_to_slow = |now| {
         let requests = (0..1_000).filter(|_| {
             let endpoint = picker.pick(0, None, |_| true, now, &mut rng);
@@ -247,10 +249,10 @@ fn slow_endpoint_gets_no_calls_until_it_is_tried_again() {
         let latency = if number == 4 { 400 } else { 10 };
         stats
             .latency()
-            .record(begun, Duration::from_millis(latency));
+            .record(started, Duration::from_millis(latency));
     }
-    assert_eq!(requests_to_slow(begun), 0);
-    let later = begun + Duration::from_secs(30);
+    assert_eq!(requests_to_slow(started), 0);
+    let later = started + Duration::from_secs(30);
     for stats in stats.iter().enumerate().filter(|entry| entry.0 != 4) {
         stats.1.latency().record(later, Duration::from_millis(10));
     }

@@ -46,7 +46,7 @@ impl WatchProtocol {
 
 /// All requests of a stream that only reports the last calls to these services. Empty if there is
 /// nothing to report.
-pub fn last_report(
+pub fn final_report(
     caller: &CallerInfo,
     services: &[Arc<Loads>],
     now: Instant,

@@ -43,17 +43,17 @@ impl WatchProtocol {
         let service = Arc::clone(&watched.name);
         let known = &watched.state;
         let is_first = !self.subscription(&service).has_state;
-        let has_other_view = self.is_other_view(known);
+        let has_foreign_view = self.is_foreign_view(known);
         // A new registry may not know all instances yet, so the view of the earlier registry stays
-        // in use. `replace_other_views` requests the new view when that time is over.
-        if self.keep_views_until.is_some() && has_other_view {
+        // in use. `replace_foreign_views` requests the new view when that time is over.
+        if self.keep_views_until.is_some() && has_foreign_view {
             return Ok(None);
         }
 
         // The first state from a replica that has all confirmed changes replaces even a higher
         // revision, because that revision cannot have come from this registry. Any other replica
         // may just be behind.
-        let replaces_any = is_first && self.is_current;
+        let force_replace = is_first && self.is_current;
         self.subscription(&service).has_state = true;
         // Only a delta can ask for a delayed ack. `apply_delta` schedules that one.
         if !matches!(update, Response::Delta(_)) {
@@ -62,18 +62,18 @@ impl WatchProtocol {
 
         let next_state = match update {
             Response::View(update) => {
-                self.subscription(&service).awaits_view = false;
-                self.decode_view(&service, known, &update, replaces_any)?
+                self.subscription(&service).awaiting_view = false;
+                self.decode_view(&service, known, &update, force_replace)?
             }
             Response::Delta(delta) => self.apply_delta(&service, known, &delta)?,
             Response::Absent(absent) => {
-                self.subscription(&service).awaits_view = false;
-                self.absent(known, absent.revision, replaces_any)
+                self.subscription(&service).awaiting_view = false;
+                self.absent(known, absent.revision, force_replace)
             }
             Response::Unchanged(_) => {
                 // The replica takes this process to have its view. If that is wrong, the whole view
                 // must be requested.
-                if has_other_view || !matches!(known, ViewState::Present { .. }) {
+                if has_foreign_view || !matches!(known, ViewState::Present { .. }) {
                     self.resubscribe(&service)?;
                 }
                 None
@@ -108,20 +108,20 @@ impl WatchProtocol {
     }
 
     /// Whether the known view is from another cluster than the replica's.
-    fn is_other_view(&self, known: &ViewState) -> bool {
+    fn is_foreign_view(&self, known: &ViewState) -> bool {
         matches!(known, ViewState::Present { source, .. } if source.cluster() != self.cluster)
     }
 
     /// Requests the view of each service whose view came from another cluster.
-    pub(super) fn replace_other_views(
+    pub(super) fn replace_foreign_views(
         &mut self,
         subscriptions: &Subscriptions,
     ) -> Result<(), DisconnectReason> {
         for watched in subscriptions.services() {
-            if self.is_other_view(&watched.state)
+            if self.is_foreign_view(&watched.state)
                 && let Some(subscription) = self.subscribed.get_mut(&watched.name)
             {
-                subscription.awaits_view = true;
+                subscription.awaiting_view = true;
                 self.resubscribe(&watched.name)?;
             }
         }
@@ -134,16 +134,16 @@ impl WatchProtocol {
         service: &Arc<str>,
         known: &ViewState,
         update: &wire::ViewUpdate,
-        replaces_any: bool,
+        force_replace: bool,
     ) -> Result<Option<ViewState>, DisconnectReason> {
         let revision = update.revision;
         let known_revision = known.revision();
-        if replaces_any && revision < known_revision {
+        if force_replace && revision < known_revision {
             tracing::warn!(
                 %service, revision, known_revision,
                 "the known view did not come from this registry, and is replaced"
             );
-        } else if !replaces(known, update, self.cluster) {
+        } else if !should_replace(known, update, self.cluster) {
             if revision < known_revision {
                 tracing::info!(
                     %service, revision, known_revision,
@@ -177,7 +177,7 @@ impl WatchProtocol {
         known: &ViewState,
         delta: &wire::ViewDelta,
     ) -> Result<Option<ViewState>, DisconnectReason> {
-        if self.subscription(service).awaits_view || delta.revision <= known.revision() {
+        if self.subscription(service).awaiting_view || delta.revision <= known.revision() {
             return Ok(None);
         }
 
@@ -205,7 +205,7 @@ impl WatchProtocol {
             }
             Err(error) => {
                 tracing::warn!(%service, %error, "requesting the view");
-                self.subscription(service).awaits_view = true;
+                self.subscription(service).awaiting_view = true;
                 self.resubscribe(service)?;
                 Ok(None)
             }
@@ -214,18 +214,18 @@ impl WatchProtocol {
 
     /// The state after the replica reported that the service is not registered. `None` if the known
     /// state stays in use.
-    fn absent(&self, known: &ViewState, revision: u64, replaces_any: bool) -> Option<ViewState> {
+    fn absent(&self, known: &ViewState, revision: u64, force_replace: bool) -> Option<ViewState> {
         let cluster = self.cluster;
-        let replaces = match known {
+        let should_replace = match known {
             ViewState::Unknown => true,
             known if !is_other_cluster(known.source().cluster(), cluster) => {
-                replaces_any || revision > known.revision()
+                force_replace || revision > known.revision()
             }
             ViewState::Absent { .. } => true,
             // A new registry may not know a running service yet: its last view stays in use.
             ViewState::Present { source, .. } => source.cluster() == self.restored_from,
         };
-        replaces.then_some(ViewState::Absent { revision, cluster })
+        should_replace.then_some(ViewState::Absent { revision, cluster })
     }
 
     fn source(&self) -> Source {
@@ -260,7 +260,7 @@ impl WatchProtocol {
 /// is the same and the checksum differs, one of the views is wrong. Then the new view is used. A
 /// view of the current cluster replaces a view of another cluster. A view from the registry
 /// replaces the same view from the cache.
-fn replaces(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool {
+fn should_replace(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool {
     match known {
         ViewState::Unknown => true,
         known if is_other_cluster(known.source().cluster(), cluster) => true,

@@ -106,7 +106,10 @@ async fn reconnects_back_off_when_goaway_refuses_every_stream() {
         }
     })
     .await;
-    assert!(refused > FRUITLESS_MAX, "backed off after {refused}");
+    assert!(
+        refused > CONNECTS_WITHOUT_RESPONSE_MAX,
+        "backed off after {refused}"
+    );
     let is_connecting = attempts.available_permits() < idle_permits;
     assert!(!is_connecting, "the next attempt didn't wait");
 

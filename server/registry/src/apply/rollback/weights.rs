@@ -6,25 +6,25 @@
 
 use std::sync::Arc;
 
-use super::{Earlier, groups};
+use super::{RestoredRoute, groups};
 use crate::model::group::{Group, GroupState};
 use crate::model::history::RouteChange;
 use crate::model::name::GroupName;
 use crate::model::notice::Notice;
-use crate::model::rejection::{NoWayBack, percent};
+use crate::model::rejection::{RollbackBlocked, percent};
 use crate::model::route::{Route, Weights};
 use crate::model::service::Service;
 
-/// The route without the groups `taken`. It has the current policy and rules. `raise` is the change
+/// The route without the groups `excluded`. It has the current policy and rules. `raise` is the change
 /// that gave them weight; a first route and a recovered one have none.
-pub(super) fn without(
+pub(super) fn route_without(
     service: &Service,
     current: &Route,
     raise: Option<&RouteChange>,
-    taken: &[&GroupName],
+    excluded: &[&GroupName],
     force: bool,
-) -> Result<Earlier, NoWayBack> {
-    let mut weighted = taken
+) -> Result<RestoredRoute, RollbackBlocked> {
+    let mut weighted = excluded
         .iter()
         .filter(|name| current.weights.get(name) > 0)
         .filter_map(|name| service.group(name));
@@ -34,21 +34,21 @@ pub(super) fn without(
         |name: &GroupName| service.group(name).map(|group| group.release_number) > release_number;
     let has_instances =
         |name: &GroupName| service.group(name).is_some_and(|group| group.instances > 0);
-    let can_take_requests = |name: &GroupName| match service.group_state(name) {
-        Some(GroupState::Active) => !taken.contains(&name),
+    let can_serve = |name: &GroupName| match service.group_state(name) {
+        Some(GroupState::Active) => !excluded.contains(&name),
         Some(GroupState::Standby) => {
-            !taken.contains(&name) && has_instances(name) && !is_newer(name)
+            !excluded.contains(&name) && has_instances(name) && !is_newer(name)
         }
         _ => false,
     };
 
     // There are two candidates: the newest weights in the history that have groups which can take
     // calls, and the weights from before the raise. Rules 1 and 2 choose between them.
-    let last_with_requests = service
+    let last_serving = service
         .history()
-        .find_map(|change| change.after.weights.keep(can_take_requests));
+        .find_map(|change| change.after.weights.keep(can_serve));
     let before = raise.and_then(|raise| before_raise(service, current, raise));
-    let earlier = match (before, last_with_requests) {
+    let earlier = match (before, last_serving) {
         (Some(before), _) if !weighted.any(|group| group.were_others_changed) => before,
         (Some(before), Some(last)) if before.route.weights == last => before,
         (Some(before), None) => before,
@@ -68,11 +68,11 @@ pub(super) fn without(
 fn limit_newer_releases(
     service: &Service,
     current: &Route,
-    earlier: Earlier,
+    earlier: RestoredRoute,
     is_newer: impl Fn(&GroupName) -> bool,
     has_instances: impl Fn(&GroupName) -> bool,
     force: bool,
-) -> Result<Earlier, NoWayBack> {
+) -> Result<RestoredRoute, RollbackBlocked> {
     let weights = &earlier.route.weights;
     let rises =
         |(name, weight): &(&GroupName, u32)| is_newer(name) && *weight > current.weights.get(name);
@@ -91,7 +91,7 @@ fn limit_newer_releases(
             Ok(with_weights(current, weights, Some(warning)))
         }
         _ if force => Ok(earlier),
-        _ => Err(NoWayBack::NewerRelease {
+        _ => Err(RollbackBlocked::NewerRelease {
             service: service.name().clone(),
             group: group.clone(),
             weight,
@@ -99,8 +99,8 @@ fn limit_newer_releases(
     }
 }
 
-fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> Earlier {
-    Earlier {
+fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> RestoredRoute {
+    RestoredRoute {
         route: Arc::new(current.next(weights)),
         origin: None,
         warnings: warning.into_iter().map(Notice::from).collect(),
@@ -108,31 +108,35 @@ fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> E
 }
 
 /// The reason for the refusal if no group is left that could take the calls.
-fn no_other_group(service: &Service, current: &Route, raise: Option<&RouteChange>) -> NoWayBack {
+fn no_other_group(
+    service: &Service,
+    current: &Route,
+    raise: Option<&RouteChange>,
+) -> RollbackBlocked {
     let service = service.name().clone();
     let before = raise.and_then(|raise| raise.before.as_deref());
     match (before, current.weights.only()) {
-        (Some(before), _) => NoWayBack::GroupsGone {
+        (Some(before), _) => RollbackBlocked::GroupsGone {
             service,
             groups: groups(before),
         },
-        (None, Some(group)) => NoWayBack::FirstGroup {
+        (None, Some(group)) => RollbackBlocked::FirstGroup {
             service,
             group: group.clone(),
         },
-        (None, None) => NoWayBack::FirstRoute(service),
+        (None, None) => RollbackBlocked::FirstRoute(service),
     }
 }
 
 /// The route with the weights from before `raise` and the current policy and rules. The shares of
 /// groups that are gone or rolled back go to the other groups. `None` if no group is left.
-fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<Earlier> {
+fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<RestoredRoute> {
     let before = raise.before.as_ref()?;
-    let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
-    let weights = before.weights.keep(stays)?;
+    let should_keep = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
+    let weights = before.weights.keep(should_keep)?;
 
-    let left_out = before.weights.iter().filter(|(name, _)| !stays(name));
-    let warnings = left_out.map(|(name, weight)| {
+    let omitted = before.weights.iter().filter(|(name, _)| !should_keep(name));
+    let warnings = omitted.map(|(name, weight)| {
         let had = percent(weight);
         let now = match service.group_state(name) {
             Some(GroupState::RolledBack) => "rolled back",
@@ -141,7 +145,7 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
         format!("group {name} had {had}% and is {now}: the other groups get its share")
     });
 
-    Some(Earlier {
+    Some(RestoredRoute {
         warnings: warnings.map(Notice::from).collect(),
         route: Arc::new(current.restored(weights, before)),
         origin: raise.before_origin,

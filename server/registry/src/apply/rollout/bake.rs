@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::apply::rollout::by_operator;
+use crate::apply::rollout::operator_finding;
 use crate::apply::shift::unknown_group;
 use crate::model::command::{Change, NewCanary, StartRollout};
 use crate::model::group::{Group, GroupState};
 use crate::model::history::ChangeKind;
 use crate::model::name::{GroupName, ServiceName};
-use crate::model::outcome::{Done, Outcome};
-use crate::model::rejection::{DeployRefusal, Invalid, Rejection, RolloutRefusal};
+use crate::model::outcome::{Outcome, Output};
+use crate::model::rejection::{DeployRejection, Invalid, Rejection, RolloutRejection};
 use crate::model::revision::Position;
 use crate::model::rollout::{Canary, Cause, Finding, Plan, Rollout, State};
 use crate::model::route::{Route, WHOLE};
@@ -22,23 +22,23 @@ impl Registry {
         &mut self,
         at: Position,
         request: &StartRollout,
-    ) -> Result<Done, Rejection> {
-        let [named] = request.canaries.as_slice() else {
+    ) -> Result<Output, Rejection> {
+        let [requested] = request.canaries.as_slice() else {
             let rule = "must be one for a bake";
             return Err(Invalid::new("canaries", request.canaries.len(), rule).into());
         };
-        let running = self.rollouts.judged(&named.service);
+        let running = self.rollouts.under_analysis(&requested.service);
         if running.is_some_and(|rollout| !rollout.is_bake()) {
-            return Err(RolloutRefusal::Judged(named.service.clone()).into());
+            return Err(RolloutRejection::UnderAnalysis(requested.service.clone()).into());
         }
 
-        let canary = self.canary_of_bake(named)?;
+        let canary = self.bake_canary(requested)?;
         let share = self.canary_weight(&canary);
         let plan = request.plan.starting_at(share);
         let has_controls = !canary.controls.is_empty();
 
-        let (service, _) = self.current(&named.service, None)?;
-        let previous = self.latest_analysis(service, &named.group).cloned();
+        let (service, _) = self.current(&requested.service, None)?;
+        let previous = self.latest_analysis(service, &requested.group).cloned();
         if let Some(previous) = previous.as_ref().filter(|previous| previous.is_bake()) {
             if previous.is_live() && !request.replace {
                 let joined = self.extend_bake(at, previous, &plan);
@@ -52,13 +52,13 @@ impl Registry {
                 && share == WHOLE;
             let is_enough = previous.plan.covers(&plan)
                 && !request.replace
-                && !service.has_process_since(&named.group, previous.revision);
+                && !service.has_process_since(&requested.group, previous.revision);
             if is_final && (is_enough || !has_controls) {
                 return Ok(self.join(at, Arc::clone(previous)));
             }
         }
         if running.is_none() {
-            self.check_room_for_rollout()?;
+            self.check_rollout_limit()?;
         }
 
         let mut bake = Rollout::new(at, vec![canary], request);
@@ -79,13 +79,13 @@ impl Registry {
 
         self.interrupt_bake(
             at,
-            &named.service,
+            &requested.service,
             "replaced with another bake",
             &request.change,
         );
-        let mut done = self.no_change(at);
-        done.events = self.note_state(at, &bake, &request.change);
-        Ok(self.finish(at, bake, done))
+        let mut output = self.no_change(at);
+        output.events = self.record_state(at, &bake, &request.change);
+        Ok(self.finish(at, bake, output))
     }
 
     /// Makes a running bake satisfy a second request too, if they differ only in duration or in
@@ -119,7 +119,7 @@ impl Registry {
     }
 
     /// The outcome of a start request that found an existing rollout.
-    pub(super) fn join(&mut self, at: Position, rollout: Arc<Rollout>) -> Done {
+    pub(super) fn join(&mut self, at: Position, rollout: Arc<Rollout>) -> Output {
         self.no_change(at).map(|routed| Outcome::Rollout {
             rollout,
             joined: true,
@@ -140,29 +140,29 @@ impl Registry {
         };
 
         let mut bake = Rollout::clone(running);
-        bake.enter(State::TakenOver, by_operator(reason, change), change);
+        bake.enter(State::TakenOver, operator_finding(reason, change), change);
         bake.changed_at_ms = change.at_ms.max(running.changed_at_ms);
         self.store(at, bake);
     }
 
-    fn canary_of_bake(&self, named: &NewCanary) -> Result<Canary, Rejection> {
-        let (service, route) = self.current(&named.service, None)?;
+    fn bake_canary(&self, requested: &NewCanary) -> Result<Canary, Rejection> {
+        let (service, route) = self.current(&requested.service, None)?;
         let group = service
-            .group(&named.group)
-            .ok_or_else(|| unknown_group(service, &named.group))?;
-        if route.weights.get(&named.group) == 0 {
-            let NewCanary { service, group } = named.clone();
-            return Err(RolloutRefusal::HasNoRequests { service, group }.into());
+            .group(&requested.group)
+            .ok_or_else(|| unknown_group(service, &requested.group))?;
+        if route.weights.get(&requested.group) == 0 {
+            let NewCanary { service, group } = requested.clone();
+            return Err(RolloutRejection::HasNoTraffic { service, group }.into());
         }
 
-        let controls = controls_of(service, route, group);
+        let controls = bake_controls(service, route, group);
         if let Some(newer) = controls
             .iter()
-            .find(|name| service.is_older(&named.group, name))
+            .find(|name| service.is_older(&requested.group, name))
         {
-            let NewCanary { service, group } = named.clone();
+            let NewCanary { service, group } = requested.clone();
             let newer = newer.clone();
-            return Err(DeployRefusal::Superseded {
+            return Err(DeployRejection::Superseded {
                 service,
                 group,
                 newer,
@@ -175,8 +175,8 @@ impl Registry {
             recorded => recorded,
         };
         Ok(Canary {
-            service: named.service.clone(),
-            group: named.group.clone(),
+            service: requested.service.clone(),
+            group: requested.group.clone(),
             control_capacity,
             baseline_until_ms: group.raise.as_ref().map_or(0, |raise| raise.at_ms),
             controls,
@@ -186,7 +186,7 @@ impl Registry {
 }
 
 /// The releases that a bake compares with and steps back to.
-fn controls_of(service: &Service, route: &Route, baked: &Group) -> Vec<GroupName> {
+fn bake_controls(service: &Service, route: &Route, baked: &Group) -> Vec<GroupName> {
     let replaced: Vec<_> = service.replaced_by(&baked.name).collect();
     let is_recovered = service
         .history()

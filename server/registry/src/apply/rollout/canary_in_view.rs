@@ -46,14 +46,14 @@ impl Registry {
         // Even a shift that changes no weight ends the analysis of a shipped release. Such a shift
         // may have no event, so its services are taken from the command.
         let shifts = match command {
-            Command::Shift(asked) => &asked.shifts[..],
+            Command::Shift(request) => &request.shifts[..],
             _ => &[],
         };
         let shifted = shifts.iter().map(|shift| &shift.service);
 
         let mut rollouts: Vec<_> = rerouted
             .chain(shifted)
-            .flat_map(|service| self.rollouts.of_service(service))
+            .flat_map(|service| self.rollouts.for_service(service))
             .collect();
         if let Outcome::Rollout { rollout, .. } = outcome {
             rollouts.push(rollout);
@@ -68,8 +68,9 @@ impl Registry {
 
     /// The group that a rollout or a bake judges in a service, from its first step on.
     pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {
-        let mut rollouts = self.rollouts.of_service(service);
-        let judged = rollouts.find(|rollout| rollout.is_judged() && rollout.step.is_some())?;
-        Some(judged.canary(service)?.group.clone())
+        let mut rollouts = self.rollouts.for_service(service);
+        let analyzed =
+            rollouts.find(|rollout| rollout.is_under_analysis() && rollout.step.is_some())?;
+        Some(analyzed.canary(service)?.group.clone())
     }
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::model::command::ConfirmNotification;
-use crate::model::outcome::{Done, Outcome};
+use crate::model::outcome::{Outcome, Output};
 use crate::model::printable::shortened;
-use crate::model::rejection::{Rejection, RolloutRefusal};
+use crate::model::rejection::{Rejection, RolloutRejection};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
@@ -19,13 +19,13 @@ impl Registry {
     pub(crate) fn confirm_notification(
         &mut self,
         at: Position,
-        asked: &ConfirmNotification,
-    ) -> Result<Done, Rejection> {
-        let current = self.rollouts.get(asked.id);
-        let mut rollout = Rollout::clone(current.ok_or(RolloutRefusal::Unknown(asked.id))?);
+        request: &ConfirmNotification,
+    ) -> Result<Output, Rejection> {
+        let current = self.rollouts.get(request.id);
+        let mut rollout = Rollout::clone(current.ok_or(RolloutRejection::Unknown(request.id))?);
         rollout
             .notifications
-            .retain(|notification| notification.revision > asked.revision);
+            .retain(|notification| notification.revision > request.revision);
 
         // The rollout keeps its revision, so a move that the leader has proposed stays valid.
         let rollout = Arc::new(rollout);
@@ -55,7 +55,7 @@ impl Rollout {
             (_, State::TakenOver) => NotificationKind::TakenOver,
             (_, State::Held) => NotificationKind::Held,
             (_, State::RolledBack) => NotificationKind::RolledBack,
-            (_, State::Completed) => NotificationKind::Shipped,
+            (_, State::Completed) => NotificationKind::Completed,
             (_, State::Passed) => NotificationKind::Passed,
             _ => return,
         };

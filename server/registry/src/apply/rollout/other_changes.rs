@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::apply::rollout::by_operator;
+use crate::apply::rollout::operator_finding;
 use crate::model::command::{Change, Rollback, RollbackTarget, Shift, Target, Undo};
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
 use crate::model::name::ServiceName;
 use crate::model::notice::{NextStep, Notice, Verb};
-use crate::model::outcome::{Done, Routed};
+use crate::model::outcome::{Output, RouteUpdate};
 use crate::model::rejection::percent;
 use crate::model::revision::Position;
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
@@ -21,21 +21,24 @@ impl Registry {
     /// means the canary. Before the first step it would otherwise undo the previous release. It
     /// also means the canary after the rollout was rolled back, until the route changes again: the
     /// operator wanted the same as the rollout, and was only slower.
-    pub(crate) fn rollback_target<'a>(&self, asked: &'a RollbackTarget) -> Cow<'a, RollbackTarget> {
-        let newest = self.rollouts.of_service(&asked.service).next();
-        let meant_rollout = newest.filter(|rollout| {
+    pub(crate) fn rollback_target<'a>(
+        &self,
+        request: &'a RollbackTarget,
+    ) -> Cow<'a, RollbackTarget> {
+        let newest = self.rollouts.for_service(&request.service).next();
+        let target_rollout = newest.filter(|rollout| {
             rollout.is_live()
                 || (rollout.state == State::RolledBack
-                    && self.newest_route([&asked.service]) <= rollout.revision)
+                    && self.newest_route([&request.service]) <= rollout.revision)
         });
 
-        let canary = meant_rollout.and_then(|rollout| rollout.canary(&asked.service));
-        match (canary, &asked.undo) {
+        let canary = target_rollout.and_then(|rollout| rollout.canary(&request.service));
+        match (canary, &request.undo) {
             (Some(canary), Undo::Group(None)) => Cow::Owned(RollbackTarget {
                 undo: Undo::Group(Some(canary.group.clone())),
-                ..asked.clone()
+                ..request.clone()
             }),
-            _ => Cow::Borrowed(asked),
+            _ => Cow::Borrowed(request),
         }
     }
 
@@ -44,19 +47,19 @@ impl Registry {
     pub(crate) fn end_rolled_back(
         &mut self,
         at: Position,
-        asked: &Rollback,
-        done: &mut Done<Routed>,
+        request: &Rollback,
+        output: &mut Output<RouteUpdate>,
     ) {
-        let change = &asked.change;
-        for target in &asked.targets {
+        let change = &request.change;
+        for target in &request.targets {
             let Some(mut rollout) = self.rollout_undone_by(target) else {
-                let warnings = self.left_by_rollback(at, target, &done.outcome);
-                done.outcome.warnings.extend(warnings);
+                let warnings = self.remaining_canary_warnings(at, target, &output.outcome);
+                output.outcome.warnings.extend(warnings);
                 continue;
             };
 
             let is_named = |canary: &&Canary| {
-                asked
+                request
                     .targets
                     .iter()
                     .any(|target| target.service == canary.service)
@@ -64,33 +67,33 @@ impl Registry {
             for canary in rollout.canaries.iter().filter(|canary| !is_named(canary)) {
                 match self.plan_roll_back(canary, change.force) {
                     Ok(plan) => {
-                        done.append(self.commit(at, &[&canary.service], vec![plan], change))
+                        output.append(self.commit(at, &[&canary.service], vec![plan], change))
                     }
-                    Err(rejection) => done.outcome.warnings.push(Notice::from(&rejection)),
+                    Err(rejection) => output.outcome.warnings.push(Notice::from(&rejection)),
                 }
             }
-            if !done.outcome.changes.is_empty() {
+            if !output.outcome.changes.is_empty() {
                 rollout.route_revision = at.revision();
             }
 
-            let finding = by_operator("rolled back", change);
-            let warnings = &mut done.outcome.warnings;
+            let finding = operator_finding("rolled back", change);
+            let warnings = &mut output.outcome.warnings;
             warnings.push(format!("this ends the {} of {}", rollout.noun(), target.service).into());
-            warnings.extend(self.unjudged_warnings(&rollout));
+            warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
             // Each canary that still has calls causes a warning. Without any, all were rolled back.
-            let is_complete = self.unjudged_warnings(&rollout).is_empty();
+            let is_complete = self.unanalyzed_canary_warnings(&rollout).is_empty();
             self.end(at, rollout, is_complete, finding, change);
         }
     }
 
     /// Warnings about the canaries that keep their calls, if this rollback has changed the weights
     /// of a live rollout, or has undone a part of one that is done.
-    fn left_by_rollback(
+    fn remaining_canary_warnings(
         &self,
         at: Position,
         target: &RollbackTarget,
-        routed: &Routed,
+        routed: &RouteUpdate,
     ) -> Vec<Notice> {
         let has_changed = routed
             .changes
@@ -99,7 +102,7 @@ impl Registry {
         if !has_changed {
             return Vec::new();
         }
-        let Some(rollout) = self.rollouts.of_service(&target.service).next() else {
+        let Some(rollout) = self.rollouts.for_service(&target.service).next() else {
             return Vec::new();
         };
 
@@ -108,7 +111,7 @@ impl Registry {
             && canary.is_some_and(|canary| self.is_rolled_back(canary));
         // If this command has changed the rollout, it has already warned about the canaries.
         if (rollout.is_live() || is_undone) && rollout.revision != at.revision() {
-            self.unjudged_warnings(rollout)
+            self.unanalyzed_canary_warnings(rollout)
         } else {
             Vec::new()
         }
@@ -119,15 +122,20 @@ impl Registry {
         let rollout = self.rollouts.live(&target.service)?;
         let canary = rollout.canary(&target.service)?;
         let is_named = self.rollback_target(target).undo == Undo::Group(Some(canary.group.clone()));
-        let lost_requests = rollout.step.is_some() && self.canary_weight(canary) == 0;
-        (is_named || lost_requests).then(|| Rollout::clone(rollout))
+        let lost_traffic = rollout.step.is_some() && self.canary_weight(canary) == 0;
+        (is_named || lost_traffic).then(|| Rollout::clone(rollout))
     }
 
     /// Ends the rollouts of the services that an operator has just switched to another group. This
     /// includes a switch to the group that has all calls before the first step.
-    pub(crate) fn end_switched(&mut self, at: Position, asked: &Shift, done: &mut Done<Routed>) {
-        for shift in &asked.shifts {
-            let has_changed = done
+    pub(crate) fn end_switched(
+        &mut self,
+        at: Position,
+        request: &Shift,
+        output: &mut Output<RouteUpdate>,
+    ) {
+        for shift in &request.shifts {
+            let has_changed = output
                 .outcome
                 .changes
                 .iter()
@@ -135,14 +143,14 @@ impl Registry {
             let live = self.rollouts.live(&shift.service);
             if has_changed && live.is_some_and(|live| live.is_bake()) {
                 let warning = format!("this ends the bake of {} without a verdict", shift.service);
-                done.outcome.warnings.push(warning.into());
+                output.outcome.warnings.push(warning.into());
             }
             if !has_changed && matches!(shift.target, Target::Canary { .. }) {
                 continue;
             }
 
             // A step back must not undo an operator's choice, even one that changed no weight.
-            let newest = self.rollouts.of_service(&shift.service).next();
+            let newest = self.rollouts.for_service(&shift.service).next();
             if let Some(shipped) = newest.filter(|rollout| rollout.can_step_back) {
                 let mut shipped = Rollout::clone(shipped);
                 shipped.can_step_back = false;
@@ -163,19 +171,19 @@ impl Registry {
 
             let rollout = Rollout::clone(live);
             let verb = format!("{} was switched to {group}", shift.service);
-            let finding = by_operator(&verb, &asked.change);
+            let finding = operator_finding(&verb, &request.change);
 
-            let warnings = &mut done.outcome.warnings;
+            let warnings = &mut output.outcome.warnings;
             warnings.push(format!("this ends the rollout of {}", shift.service).into());
-            warnings.extend(self.unjudged_warnings(&rollout));
+            warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
             let is_rolled_back = false;
-            self.end(at, rollout, is_rolled_back, finding, &asked.change);
+            self.end(at, rollout, is_rolled_back, finding, &request.change);
         }
     }
 
     /// Updates the rollouts of services whose weights were changed in any other way.
-    pub(crate) fn follow_route_changes(&mut self, at: Position, events: &[Event]) {
+    pub(crate) fn reconcile_rollouts(&mut self, at: Position, events: &[Event]) {
         for event in events {
             match event {
                 Event::ServiceEnded(service, _) => {
@@ -183,7 +191,7 @@ impl Registry {
                     self.rollouts.drop_closed(service, 0);
                     self.drop_orphaned_rollouts(service);
                 }
-                Event::RouteChanged(change) => self.follow(at, change),
+                Event::RouteChanged(change) => self.reconcile_route_change(at, change),
                 _ => {}
             }
         }
@@ -197,7 +205,7 @@ impl Registry {
         };
         let orphaned: Vec<_> = self
             .rollouts
-            .of_service(ended)
+            .for_service(ended)
             .filter(|rollout| rollout.canaries.iter().all(has_ended))
             .map(|rollout| rollout.id)
             .collect();
@@ -208,7 +216,7 @@ impl Registry {
     }
 
     /// Ends or updates the rollouts of a service after a change of its weights.
-    fn follow(&mut self, at: Position, change: &RouteChange) {
+    fn reconcile_route_change(&mut self, at: Position, change: &RouteChange) {
         let weights = &change.after.weights;
         if !change.changes_weights() {
             return;
@@ -216,7 +224,11 @@ impl Registry {
 
         let message = format!("{change} set {} to {}", change.service, shares(weights));
 
-        let rollouts: Vec<_> = self.rollouts.of_service(&change.service).cloned().collect();
+        let rollouts: Vec<_> = self
+            .rollouts
+            .for_service(&change.service)
+            .cloned()
+            .collect();
         for (index, rollout) in rollouts.iter().enumerate() {
             // This command has already updated the rollout.
             if rollout.revision == at.revision() {
@@ -239,8 +251,8 @@ impl Registry {
                     .iter()
                     .all(|canary| self.is_rolled_back(canary));
                 changed.route_revision = at.revision();
-                let ending = rollout.own_change("", change.at_ms);
-                self.end(at, changed, is_complete, finding, &ending);
+                let final_change = rollout.automatic_change("", change.at_ms);
+                self.end(at, changed, is_complete, finding, &final_change);
             } else if rollout.is_open() {
                 // A control that has calls again must not be torn down, and a step back must not
                 // undo the new weights.
@@ -297,7 +309,7 @@ impl Registry {
     }
 
     /// Warnings about the canaries that keep calls when their rollout ends early.
-    fn unjudged_warnings(&self, rollout: &Rollout) -> Vec<Notice> {
+    fn unanalyzed_canary_warnings(&self, rollout: &Rollout) -> Vec<Notice> {
         let warning = |canary: &Canary| {
             let Canary { service, group, .. } = canary;
             let weight = self.canary_weight(canary);

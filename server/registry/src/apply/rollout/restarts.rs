@@ -28,7 +28,7 @@ impl Registry {
 
     /// Records that the process of a SUSPECT instance still runs.
     pub(crate) fn forget_restart(&mut self, service: &ServiceName, id: &InstanceId) {
-        let Some((_, canary)) = self.judged_canary(service) else {
+        let Some((_, canary)) = self.analyzed_canary(service) else {
             return;
         };
 
@@ -45,26 +45,28 @@ impl Registry {
 
     /// Records a restart if a new process takes over an id, and forgets one if the old process
     /// returns. It must run before the instance with this id is added.
-    pub(crate) fn record_registration(&mut self, asked: &Register, id: &InstanceId) {
-        if self.judged_canary(&asked.service).is_none() {
+    pub(crate) fn record_registration(&mut self, request: &Register, id: &InstanceId) {
+        if self.analyzed_canary(&request.service).is_none() {
             return;
         }
 
         let before = self
-            .service(&asked.service)
+            .service(&request.service)
             .and_then(|service| service.instance(id));
         match before {
-            Some(before) if before.process_id != asked.instance.process_id => {
+            Some(before) if before.process_id != request.instance.process_id => {
                 let exit = Exit {
-                    at_ms: asked.at_ms,
+                    at_ms: request.at_ms,
                     code: None,
                 };
-                self.record_restart(&asked.service, id, exit);
+                self.record_restart(&request.service, id, exit);
             }
             // The same process registers again and was not SUSPECT, so no end was recorded.
             Some(before) if before.suspect_since().is_none() => {}
             // The process has only lost its lease, so its recorded end was not one.
-            _ if asked.instance.first_lease.is_some() => self.forget_restart(&asked.service, id),
+            _ if request.instance.first_lease.is_some() => {
+                self.forget_restart(&request.service, id)
+            }
             _ => {}
         }
     }
@@ -86,12 +88,12 @@ impl Registry {
     /// The record for the end of an instance. `None` if no rollout counts this end, or if it is
     /// recorded already.
     fn new_restart(&self, service: &ServiceName, id: &InstanceId, exit: Exit) -> Option<Restart> {
-        let (rollout, canary) = self.judged_canary(service)?;
+        let (rollout, canary) = self.analyzed_canary(service)?;
         let service = self.service(service)?;
         let instance = service.instance(id)?;
         let restart = Restart {
             instance: id.clone(),
-            is_of_canary: *instance.group() == canary.group,
+            is_canary: *instance.group() == canary.group,
             exit,
         };
 
@@ -108,12 +110,12 @@ impl Registry {
         let is_new = exit.at_ms >= since_ms
             && instance.suspect_since().is_none()
             && !canary.restarts.contains(&restart);
-        let is_compared = restart.is_of_canary || canary.controls.contains(instance.group());
+        let is_compared = restart.is_canary || canary.controls.contains(instance.group());
         (is_new && is_compared && !service.is_leaving(instance)).then_some(restart)
     }
 
-    fn judged_canary(&self, service: &ServiceName) -> Option<(&Rollout, &Canary)> {
-        let rollout = self.rollouts.judged(service)?;
+    fn analyzed_canary(&self, service: &ServiceName) -> Option<(&Rollout, &Canary)> {
+        let rollout = self.rollouts.under_analysis(service)?;
         Some((rollout, rollout.canary(service)?))
     }
 
@@ -121,7 +123,7 @@ impl Registry {
     /// of the leader is refused if the revision has changed. Otherwise a crash loop could block all
     /// moves, also the rollback.
     fn edit_restarts(&mut self, service: &ServiceName, edit: impl FnOnce(&mut Vec<Restart>)) {
-        let Some((rollout, _)) = self.judged_canary(service) else {
+        let Some((rollout, _)) = self.analyzed_canary(service) else {
             return;
         };
 

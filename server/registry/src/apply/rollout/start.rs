@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
-use crate::apply::rollout::by_operator;
+use crate::apply::rollout::operator_finding;
 use crate::apply::routing::unique;
 use crate::apply::shift::check_groups;
-use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{NewCanary, StartRollout, Target};
 use crate::model::event::Event;
 use crate::model::limits::ANALYZED_ROLLOUTS_MAX;
 use crate::model::name::ServiceName;
 use crate::model::notice::Verb;
-use crate::model::outcome::{Done, Outcome, Routed};
-use crate::model::rejection::{DeployRefusal, Rejection, RolloutRefusal};
+use crate::model::outcome::{Outcome, Output, RouteUpdate};
+use crate::model::rejection::{DeployRejection, Rejection, RolloutRejection};
+use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::route::WHOLE;
@@ -24,74 +24,79 @@ impl Registry {
     pub(crate) fn start_rollout(
         &mut self,
         at: Position,
-        asked: &StartRollout,
-    ) -> Result<Done, Rejection> {
-        let services = asked.canaries.iter().map(|canary| &canary.service);
+        request: &StartRollout,
+    ) -> Result<Output, Rejection> {
+        let services = request.canaries.iter().map(|canary| &canary.service);
         let names = unique(services, "canaries")?;
-        asked.plan.check()?;
-        if asked.plan.is_bake {
-            return self.start_bake(at, asked);
+        request.plan.check()?;
+        if request.plan.is_bake {
+            return self.start_bake(at, request);
         }
 
-        let request: Vec<_> = asked
+        let operations: Vec<_> = request
             .canaries
             .iter()
-            .map(|canary| (&canary.service, Asked::StartRollout(canary.group.clone())))
+            .map(|canary| {
+                (
+                    &canary.service,
+                    Operation::StartRollout(canary.group.clone()),
+                )
+            })
             .collect();
-        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+        let replay = |registry: &Self, earlier: &RequestRecord| {
             let rollout = registry.rollout_at(names[0], earlier.revision)?;
             Ok(Outcome::Rollout {
                 joined: rollout.id != earlier.revision,
                 rollout,
-                routed: registry.repeated(&names, earlier),
+                routed: registry.replay_route_update(&names, earlier),
             })
         };
 
-        self.answer_once(at, &asked.change, &request, repeat, |registry| {
+        self.execute_once(at, &request.change, &operations, replay, |registry| {
             let is_replaced = |rollout: &Rollout| {
-                asked.replace && rollout.is_live() && rollout.plan != asked.plan
+                request.replace && rollout.is_live() && rollout.plan != request.plan
             };
-            let joinable = registry.joinable(&asked.canaries);
+            let joinable = registry.joinable(&request.canaries);
             if let Some(rollout) = joinable.filter(|rollout| !is_replaced(rollout)) {
                 return Ok(registry.join(at, rollout));
             }
 
             // A start can fail after it has rolled back other rollouts, so it works on a copy.
             let mut changed = registry.clone();
-            let done = changed.start(at, asked)?;
+            let output = changed.start(at, request)?;
             *registry = changed;
-            Ok(done)
+            Ok(output)
         })
     }
 
     /// The rollout that has all these canaries, if it is live or its result is still in effect.
-    fn joinable(&self, asked: &[NewCanary]) -> Option<Arc<Rollout>> {
+    fn joinable(&self, request: &[NewCanary]) -> Option<Arc<Rollout>> {
         let newest = self
             .rollouts
-            .of_service(&asked.first()?.service)
+            .for_service(&request.first()?.service)
             .find(|rollout| !rollout.is_bake())?;
-        let is_included = |asked: &NewCanary| {
-            newest.canary(&asked.service).is_some_and(|canary| {
+        let is_included = |request: &NewCanary| {
+            newest.canary(&request.service).is_some_and(|canary| {
                 let is_done =
                     newest.state == State::Completed && self.canary_weight(canary) == WHOLE;
-                canary.group == asked.group && (newest.is_live() || is_done)
+                canary.group == request.group && (newest.is_live() || is_done)
             })
         };
-        asked.iter().all(is_included).then(|| Arc::clone(newest))
+        request.iter().all(is_included).then(|| Arc::clone(newest))
     }
 
     /// Starts a new rollout. An error may leave the registry half changed, so `self` must be a
     /// copy.
-    fn start(&mut self, at: Position, asked: &StartRollout) -> Result<Done, Rejection> {
-        let change = &asked.change;
+    fn start(&mut self, at: Position, request: &StartRollout) -> Result<Output, Rejection> {
+        let change = &request.change;
         let mut teardown_events = Vec::new();
         if change.retry {
-            for canary in &asked.canaries {
+            for canary in &request.canaries {
                 teardown_events.extend(self.end_teardown(at, canary));
             }
         }
 
-        for canary in &asked.canaries {
+        for canary in &request.canaries {
             let (service, _) = self.current(&canary.service, None)?;
             check_groups(
                 service,
@@ -101,36 +106,38 @@ impl Registry {
             service.check_not_replaced(&canary.group, change)?;
         }
 
-        let mut done = self.replace_rollouts(at, asked)?;
-        self.check_room_for_rollout()?;
-        for canary in &asked.canaries {
+        let mut output = self.replace_rollouts(at, request)?;
+        self.check_rollout_limit()?;
+        for canary in &request.canaries {
             self.cancel_obsolete_teardowns(&canary.service);
         }
 
-        let mut canaries = asked
+        let mut canaries = request
             .canaries
             .iter()
-            .map(|asked| self.new_canary(asked, change.at_ms))
+            .map(|request| self.new_canary(request, change.at_ms))
             .collect::<Result<Vec<_>, _>>()?;
         canaries.sort_by(|left, right| left.service.cmp(&right.service));
 
-        let mut rollout = Rollout::new(at, canaries, asked);
-        done.events.extend(self.note_state(at, &rollout, change));
+        let mut rollout = Rollout::new(at, canaries, request);
+        output
+            .events
+            .extend(self.record_state(at, &rollout, change));
         match self.check_capacity(&rollout, 0) {
             Err(finding) => rollout.finding = finding,
             // A route changes at most once at one revision. After a replacement, the leader makes
             // the first step.
-            Ok(()) if !done.outcome.changes.is_empty() => {}
-            Ok(()) => done.append(self.go_to_step(at, &mut rollout, 0, change)?),
+            Ok(()) if !output.outcome.changes.is_empty() => {}
+            Ok(()) => output.append(self.go_to_step(at, &mut rollout, 0, change)?),
         }
 
         // The first step may have announced the same service, and one event is enough.
         for event in teardown_events {
-            if !done.events.contains(&event) {
-                done.events.push(event);
+            if !output.events.contains(&event) {
+                output.events.push(event);
             }
         }
-        Ok(self.finish(at, rollout, done))
+        Ok(self.finish(at, rollout, output))
     }
 
     /// Cancels the teardown timers whose controls are already gone. No two timers share a control,
@@ -138,7 +145,7 @@ impl Registry {
     fn cancel_obsolete_teardowns(&mut self, service: &ServiceName) {
         let obsolete: Vec<_> = self
             .rollouts
-            .of_service(service)
+            .for_service(service)
             .filter(|rollout| rollout.awaits_teardown && !self.has_remaining_control(rollout))
             .cloned()
             .collect();
@@ -160,15 +167,18 @@ impl Registry {
         })
     }
 
-    pub(super) fn check_room_for_rollout(&self) -> Result<(), Rejection> {
+    pub(super) fn check_rollout_limit(&self) -> Result<(), Rejection> {
         // Teardown timers don't count: they can run for weeks, and would block other services.
-        let analyzed = self.rollouts.open().filter(|rollout| rollout.is_judged());
+        let analyzed = self
+            .rollouts
+            .open()
+            .filter(|rollout| rollout.is_under_analysis());
         if analyzed.count() < ANALYZED_ROLLOUTS_MAX {
             return Ok(());
         }
         Err(Rejection::Full {
-            what: "the number of live rollouts".to_owned(),
-            bound: ANALYZED_ROLLOUTS_MAX as u64,
+            description: "the number of live rollouts".to_owned(),
+            limit: ANALYZED_ROLLOUTS_MAX as u64,
             remedy: "wait until one ends".to_owned(),
             verb: Some(Verb::ListRollouts),
         })
@@ -186,61 +196,61 @@ impl Registry {
     fn replace_rollouts(
         &mut self,
         at: Position,
-        asked: &StartRollout,
-    ) -> Result<Done<Routed>, Rejection> {
-        let mut done = self.no_change(at);
-        for NewCanary { service, group } in &asked.canaries {
+        request: &StartRollout,
+    ) -> Result<Output<RouteUpdate>, Rejection> {
+        let mut output = self.no_change(at);
+        for NewCanary { service, group } in &request.canaries {
             if let Some(bake) = self.rollouts.live(service).filter(|live| live.is_bake())
                 && let Some(baked) = bake.canary(service)
             {
-                if baked.group != *group && !asked.replace {
-                    let refusal = DeployRefusal::OtherCanary {
+                if baked.group != *group && !request.replace {
+                    let rejection = DeployRejection::OtherCanary {
                         service: service.clone(),
                         canary: baked.group.clone(),
                     };
-                    return Err(refusal.into());
+                    return Err(rejection.into());
                 }
                 // As with `canary --replace`, a release that was switched to isn't rolled back.
                 if baked.group == *group || bake.has_shipped {
-                    self.interrupt_bake(at, service, "replaced with a rollout", &asked.change);
+                    self.interrupt_bake(at, service, "replaced with a rollout", &request.change);
                 }
             }
 
-            if !asked.replace
+            if !request.replace
                 && let Some(canary) = self.live_canary(service)
             {
-                let refusal = RolloutRefusal::Other {
+                let rejection = RolloutRejection::Other {
                     service: service.clone(),
                     canary: canary.group.clone(),
                 };
-                return Err(refusal.into());
+                return Err(rejection.into());
             }
 
             if let Some(live) = self.rollouts.live(service) {
                 let mut live = Rollout::clone(live);
-                let finding = by_operator("replaced with another rollout", &asked.change);
-                done.append(self.roll_back(at, &mut live, finding, &asked.change)?);
+                let finding = operator_finding("replaced with another rollout", &request.change);
+                output.append(self.roll_back(at, &mut live, finding, &request.change)?);
                 self.store(at, live);
             }
         }
-        Ok(done)
+        Ok(output)
     }
 
     /// Creates the canary of one service. Its controls are the other groups that have weight.
-    fn new_canary(&self, asked: &NewCanary, at_ms: u64) -> Result<Canary, Rejection> {
-        let (service, route) = self.current(&asked.service, None)?;
+    fn new_canary(&self, request: &NewCanary, at_ms: u64) -> Result<Canary, Rejection> {
+        let (service, route) = self.current(&request.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
-        let controls: Vec<_> = weighted.filter(|group| *group != asked.group).collect();
+        let controls: Vec<_> = weighted.filter(|group| *group != request.group).collect();
         if controls.is_empty() {
-            let NewCanary { service, group } = asked.clone();
-            return Err(RolloutRefusal::HasAllRequests { service, group }.into());
+            let NewCanary { service, group } = request.clone();
+            return Err(RolloutRejection::HasAllTraffic { service, group }.into());
         }
 
-        service.check_no_newer_control(&asked.group)?;
+        service.check_no_newer_control(&request.group)?;
 
         let canary = Canary {
-            service: asked.service.clone(),
-            group: asked.group.clone(),
+            service: request.service.clone(),
+            group: request.group.clone(),
             control_capacity: service.capacity_of(&controls),
             baseline_until_ms: at_ms,
             controls,
@@ -257,13 +267,13 @@ impl Registry {
 
 impl Rollout {
     /// Creates a rollout that waits for its first step.
-    pub(super) fn new(at: Position, canaries: Vec<Canary>, asked: &StartRollout) -> Self {
-        let change = &asked.change;
+    pub(super) fn new(at: Position, canaries: Vec<Canary>, request: &StartRollout) -> Self {
+        let change = &request.change;
         Self {
             id: at.revision(),
             revision: at.revision(),
             canaries,
-            plan: asked.plan.clone(),
+            plan: request.plan.clone(),
             author: change.author.clone(),
             reason: change.reason.clone(),
             started_at_ms: change.at_ms,
@@ -277,8 +287,8 @@ impl Rollout {
             can_step_back: false,
             stepped_back_from: None,
             has_shipped: false,
-            is_service_overruled: false,
-            is_suspicion_overruled: false,
+            is_service_hold_overridden: false,
+            is_suspicion_overridden: false,
             step_started_at_ms: 0,
             check_output: String::new(),
             notifications: Vec::new(),

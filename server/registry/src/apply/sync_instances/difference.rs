@@ -9,64 +9,64 @@ use crate::model::name::{ID_BYTES_MAX, InstanceId};
 use crate::model::state::Registry;
 
 /// The size of the texts in one command, in bytes. It keeps the log entry far below its limit.
-const PART_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 
 /// An estimate of the bytes that the tag and the length of one text take in a command.
 const FRAMING_BYTES: usize = 8;
 
 impl Registry {
-    /// The commands that make the instances of a source equal to `complete.put`, in order. There is
+    /// The commands that make the instances of a source equal to `desired.put`, in order. There is
     /// at least one, and it may change nothing. Removals come last, so that callers always have
-    /// instances. `complete.remove` is ignored.
-    pub fn difference(&self, mut complete: SyncInstances) -> Vec<SyncInstances> {
-        let mut put = std::mem::take(&mut complete.put);
+    /// instances. `desired.remove` is ignored.
+    pub fn difference(&self, mut desired: SyncInstances) -> Vec<SyncInstances> {
+        let mut put = std::mem::take(&mut desired.put);
         let mut remove: Vec<InstanceId> = Vec::new();
-        if let Some(service) = self.service(&complete.service) {
+        if let Some(service) = self.service(&desired.service) {
             let ids: BTreeSet<&InstanceId> = put.iter().map(|instance| &instance.id).collect();
             let gone = service
                 .instances()
-                .filter(|instance| instance.is_of_source(&complete.source))
+                .filter(|instance| instance.is_from_source(&desired.source))
                 .map(|instance| instance.id())
                 .filter(|id| !ids.contains(id));
             remove.extend(gone.cloned());
 
             put.retain(|instance| {
-                !complete.is_registered(service, instance)
+                !desired.is_registered(service, instance)
                     || self.new_exit(service.name(), instance).is_some()
             });
         }
 
-        complete.remove.clear();
-        let mut parts = Parts {
-            current: complete,
+        desired.remove.clear();
+        let mut batches = Batches {
+            current: desired,
             bytes: 0,
             full: Vec::new(),
         };
         for instance in with_each_group_first(put) {
-            parts.with_room(bytes(&instance)).put.push(instance);
+            batches.reserve(bytes(&instance)).put.push(instance);
         }
         for id in remove {
-            parts.with_room(ID_BYTES_MAX).remove.push(id);
+            batches.reserve(ID_BYTES_MAX).remove.push(id);
         }
 
-        parts.full.push(parts.current);
-        parts.full
+        batches.full.push(batches.current);
+        batches.full
     }
 }
 
-/// Splits a difference into commands of at most [`PART_BYTES`].
-struct Parts {
+/// Splits a difference into commands of at most [`BATCH_BYTES`].
+struct Batches {
     full: Vec<SyncInstances>,
     current: SyncInstances,
     /// The size of `current`.
     bytes: usize,
 }
 
-impl Parts {
+impl Batches {
     /// Returns the command that takes the next `bytes`. Starts a new command if the current one is
     /// full.
-    fn with_room(&mut self, bytes: usize) -> &mut SyncInstances {
-        if self.bytes + bytes > PART_BYTES {
+    fn reserve(&mut self, bytes: usize) -> &mut SyncInstances {
+        if self.bytes + bytes > BATCH_BYTES {
             self.full.push(self.current.clone());
             self.current.put.clear();
             self.current.remove.clear();

@@ -4,7 +4,7 @@ use crate::apply::shift::unknown_group;
 use crate::model::command::Teardown;
 use crate::model::name::GroupName;
 use crate::model::notice::{NextStep, Notice, Verb};
-use crate::model::rejection::{DeployRefusal, Rejection};
+use crate::model::rejection::{DeployRejection, Rejection};
 use crate::model::route::WHOLE;
 use crate::model::service::Service;
 
@@ -26,12 +26,12 @@ pub(super) fn check_named_group(service: &Service, request: &Teardown) -> Result
 
     let weight = service.weight(group);
     if request.predecessors && weight < WHOLE {
-        let refusal = DeployRefusal::NotSwitched {
+        let rejection = DeployRejection::NotSwitched {
             service: request.service.clone(),
             group: group.clone(),
             weight,
         };
-        return Err(refusal.into());
+        return Err(rejection.into());
     }
     Ok(())
 }

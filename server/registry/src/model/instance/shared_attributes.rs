@@ -34,22 +34,22 @@ pub(crate) struct Attributes {
 // === impl SharedAttributes ===
 
 impl SharedAttributes {
-    pub(crate) fn new(asked: &InstanceSpec, ttl: Ttl) -> Self {
+    pub(crate) fn new(spec: &InstanceSpec, ttl: Ttl) -> Self {
         Self {
             ttl,
-            capacity: asked.capacity,
-            group: asked.group.clone(),
-            zone: asked.zone.clone(),
-            metadata: asked.metadata.clone(),
-            tls_identity: asked.tls_identity.clone(),
-            may_take_address: asked.may_take_address,
-            registered_by: asked.registered_by.clone(),
+            capacity: spec.capacity,
+            group: spec.group.clone(),
+            zone: spec.zone.clone(),
+            metadata: spec.metadata.clone(),
+            tls_identity: spec.tls_identity.clone(),
+            may_take_address: spec.may_take_address,
+            registered_by: spec.registered_by.clone(),
             origin: None,
         }
     }
 
     /// Whether all attributes but the metadata are equal.
-    fn is_like(&self, other: &Self) -> bool {
+    fn eq_ignoring_metadata(&self, other: &Self) -> bool {
         let Self {
             ttl,
             capacity,
@@ -80,7 +80,7 @@ impl Attributes {
     pub(crate) fn sharing(mut attributes: SharedAttributes, neighbors: &[Arc<Instance>]) -> Self {
         for neighbor in neighbors {
             let shared = &neighbor.attributes.shared;
-            if shared.is_like(&attributes)
+            if shared.eq_ignoring_metadata(&attributes)
                 && let Some(own_metadata) = attributes.metadata.without(&shared.metadata)
             {
                 return Self {
@@ -115,6 +115,6 @@ impl Attributes {
 
     /// Whether the shared and the own part together equal `attributes`.
     pub(crate) fn matches(&self, attributes: &SharedAttributes) -> bool {
-        self.shared.is_like(attributes) && self.metadata() == attributes.metadata
+        self.shared.eq_ignoring_metadata(attributes) && self.metadata() == attributes.metadata
     }
 }

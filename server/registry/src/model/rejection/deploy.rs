@@ -8,7 +8,7 @@ use crate::model::rejection::percent;
 
 /// Why a step of a deploy is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum DeployRefusal {
+pub enum DeployRejection {
     /// Another release is in the middle of its deploy.
     #[error("the deploy of {service} {canary} hasn't finished. Nothing was changed")]
     OtherCanary {
@@ -88,7 +88,7 @@ pub enum DeployRefusal {
     },
 }
 
-impl DeployRefusal {
+impl DeployRejection {
     pub(super) fn next_step(&self) -> NextStep {
         match self {
             Self::OtherCanary { service, .. } | Self::NotSwitched { service, .. } => {

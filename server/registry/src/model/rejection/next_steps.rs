@@ -1,6 +1,6 @@
 //! What an operator can do after each rejection.
 
-use super::{Missing, NoWayBack, Rejection, RolloutRefusal};
+use super::{Missing, Rejection, RollbackBlocked, RolloutRejection};
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Notice, Verb};
 
@@ -8,15 +8,19 @@ impl Rejection {
     /// The actions that may help. Empty if the text says all.
     pub fn next_steps(&self) -> Vec<NextStep> {
         let step = match self {
-            Self::Rollout(refusal) => return refusal.next_steps(),
-            Self::Repeated(refusal) => return refusal.next_steps.clone(),
+            Self::Rollout(rejection) => return rejection.next_steps(),
+            Self::Replayed(rejection) => return rejection.next_steps.clone(),
             Self::NotFound(missing) => return missing.next_step().into_iter().collect(),
-            Self::NoWayBack { why, choices } => {
-                return why.next_step().into_iter().chain(choices.clone()).collect();
+            Self::RollbackBlocked { cause, choices } => {
+                return cause
+                    .next_step()
+                    .into_iter()
+                    .chain(choices.clone())
+                    .collect();
             }
 
-            Self::Deploy(refusal) => refusal.next_step(),
-            Self::NothingToShareWith { service, group, .. } => {
+            Self::Deploy(rejection) => rejection.next_step(),
+            Self::NoOtherGroup { service, group, .. } => {
                 NextStep::new(format!("To give {group} all calls"), Verb::Switch)
                     .service(service)
                     .target(group)
@@ -78,7 +82,7 @@ impl Missing {
     }
 }
 
-impl NoWayBack {
+impl RollbackBlocked {
     fn next_step(&self) -> Option<NextStep> {
         match self {
             Self::GroupsGone { service, .. } => {
@@ -95,12 +99,12 @@ impl NoWayBack {
     }
 }
 
-impl RolloutRefusal {
+impl RolloutRejection {
     fn next_steps(&self) -> Vec<NextStep> {
         let step = |purpose: &str, verb, service: &ServiceName| {
             NextStep::new(purpose, verb).service(service)
         };
-        let take_back = |service, group: &GroupName| {
+        let roll_back = |service, group: &GroupName| {
             step(&format!("To take {group} back"), Verb::Rollback, service).target(group)
         };
 
@@ -112,25 +116,27 @@ impl RolloutRefusal {
             Self::Other { service, canary } => {
                 vec![step("To wait for it", Verb::AwaitRollout, service).target(canary)]
             }
-            Self::RaisesCanary { service, canary } => vec![take_back(service, canary)],
-            Self::OtherCanary { service, named, .. } => vec![take_back(service, named)],
+            Self::RaisesCanary { service, canary } => vec![roll_back(service, canary)],
+            Self::OtherCanary {
+                service, requested, ..
+            } => vec![roll_back(service, requested)],
             Self::NoneLive { service, .. } => {
                 vec![step("To take a release back", Verb::Rollback, service)]
             }
-            Self::HasAllRequests { service, .. } => {
+            Self::HasAllTraffic { service, .. } => {
                 vec![step("To list the groups", Verb::Status, service)]
             }
-            Self::HasNoRequests { service, group } => {
+            Self::HasNoTraffic { service, group } => {
                 vec![step("To give it calls", Verb::Canary, service).target(group)]
             }
-            Self::Judged(service) => {
+            Self::UnderAnalysis(service) => {
                 vec![step("To see its verdict", Verb::RolloutStatus, service)]
             }
             Self::NewerControl { service, .. } => {
                 let purpose = "First give all calls to the release that works";
                 vec![step(purpose, Verb::Switch, service)]
             }
-            Self::NoneOfService(service) => vec![
+            Self::NoRollout(service) => vec![
                 step("To take a release back", Verb::Rollback, service),
                 step("To start a rollout", Verb::StartRollout, service),
             ],

@@ -4,12 +4,12 @@ use thiserror::Error;
 
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::NextStep;
-use crate::model::rejection::RefusalKind;
+use crate::model::rejection::RejectionKind;
 use crate::model::revision::Revision;
 
 /// Why a rollout refuses a command, or a command about a rollout is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum RolloutRefusal {
+pub enum RolloutRejection {
     /// A live rollout decides about the weights of the service, and needs its controls.
     #[error("service {service} has a live rollout of {canary}. Nothing was changed")]
     Live {
@@ -39,7 +39,7 @@ pub enum RolloutRefusal {
     },
     /// The request names a group that is not the canary.
     #[error(
-        "the canary of the newest rollout of service {service} is {canary}, not {named}. Nothing \
+        "the canary of the newest rollout of service {service} is {canary}, not {requested}. Nothing \
          was changed"
     )]
     OtherCanary {
@@ -48,7 +48,7 @@ pub enum RolloutRefusal {
         /// The canary of the newest rollout.
         canary: GroupName,
         /// The group in the request.
-        named: GroupName,
+        requested: GroupName,
     },
     /// An abort names no release, and the newest rollout has ended.
     #[error(
@@ -68,7 +68,7 @@ pub enum RolloutRefusal {
         "group {group} of service {service} has all calls already, so there is nothing to roll \
          out"
     )]
-    HasAllRequests {
+    HasAllTraffic {
         /// The service.
         service: ServiceName,
         /// The group.
@@ -76,7 +76,7 @@ pub enum RolloutRefusal {
     },
     /// The canary of a bake has no weight.
     #[error("{service} {group} receives no traffic, so there is nothing to bake")]
-    HasNoRequests {
+    HasNoTraffic {
         /// The service.
         service: ServiceName,
         /// The group.
@@ -84,7 +84,7 @@ pub enum RolloutRefusal {
     },
     /// A bake names a service that a rollout judges.
     #[error("a rollout is already analyzing {0}, so it needs no bake")]
-    Judged(ServiceName),
+    UnderAnalysis(ServiceName),
     /// The canary shares the calls with a newer release.
     #[error(
         "{newer} is a newer release of service {service}, and stepping back from {group} \
@@ -100,7 +100,7 @@ pub enum RolloutRefusal {
     },
     /// The service has no rollout.
     #[error("service {0} has no rollout")]
-    NoneOfService(ServiceName),
+    NoRollout(ServiceName),
     /// No rollout has the id.
     #[error("there is no rollout {0}")]
     Unknown(Revision),
@@ -127,23 +127,23 @@ pub enum RolloutRefusal {
     NotReady(String),
 }
 
-impl RolloutRefusal {
-    pub(super) fn kind(&self) -> RefusalKind {
+impl RolloutRejection {
+    pub(super) fn kind(&self) -> RejectionKind {
         match self {
             Self::Live { .. }
             | Self::Other { .. }
             | Self::RaisesCanary { .. }
             | Self::OtherCanary { .. }
             | Self::NoneLive { .. }
-            | Self::HasAllRequests { .. }
-            | Self::HasNoRequests { .. }
-            | Self::Judged(_)
+            | Self::HasAllTraffic { .. }
+            | Self::HasNoTraffic { .. }
+            | Self::UnderAnalysis(_)
             | Self::ControlUnavailable
             | Self::NewerControl { .. }
-            | Self::WrongState { .. } => RefusalKind::Refused,
-            Self::NoneOfService(_) | Self::Unknown(_) => RefusalKind::NotFound,
-            Self::Changed => RefusalKind::Outdated,
-            Self::NotReady(_) => RefusalKind::NotReady,
+            | Self::WrongState { .. } => RejectionKind::Rejected,
+            Self::NoRollout(_) | Self::Unknown(_) => RejectionKind::NotFound,
+            Self::Changed => RejectionKind::Outdated,
+            Self::NotReady(_) => RejectionKind::NotReady,
         }
     }
 }

@@ -21,12 +21,12 @@ pub struct TooFewReady {
     /// The capacity of the ready instances.
     pub ready_capacity: u64,
     /// What the group needs for this weight.
-    pub needed: Needed,
+    pub needed: Requirement,
 }
 
 /// What a group needs for its weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Needed {
+pub enum Requirement {
     /// A number of ready instances.
     Instances(u32),
     /// Ready capacity: the group's share of the capacity that carries the
@@ -35,16 +35,16 @@ pub enum Needed {
         /// The ready capacity that the group needs.
         needed: u64,
         /// The capacity that carries the traffic now.
-        carrying: u64,
+        serving_capacity: u64,
     },
 }
 
 impl TooFewReady {
     /// Whether the group has three quarters of the capacity that it needs.
-    pub(crate) fn has_three_quarters(&self) -> bool {
+    pub(crate) fn is_within_tolerance(&self) -> bool {
         match self.needed {
-            Needed::Capacity { needed, .. } => self.ready_capacity >= needed - needed / 4,
-            Needed::Instances(_) => false,
+            Requirement::Capacity { needed, .. } => self.ready_capacity >= needed - needed / 4,
+            Requirement::Instances(_) => false,
         }
     }
 }
@@ -63,10 +63,13 @@ impl fmt::Display for TooFewReady {
             self.ready_capacity,
         )?;
         match self.needed {
-            Needed::Instances(needed) => write!(f, "and at least {needed} must be ready"),
-            Needed::Capacity { needed, carrying } => write!(
+            Requirement::Instances(needed) => write!(f, "and at least {needed} must be ready"),
+            Requirement::Capacity {
+                needed,
+                serving_capacity,
+            } => write!(
                 f,
-                "and it needs capacity {needed} (capacity {carrying} gets the calls now)"
+                "and it needs capacity {needed} (capacity {serving_capacity} gets the calls now)"
             ),
         }
     }

@@ -30,15 +30,15 @@ pub enum NotificationKind {
     /// The canaries have lost all calls.
     RolledBack,
     /// The canaries have got all calls.
-    Shipped,
+    Completed,
     /// A control is worse than its canary, so a rollback may do harm.
-    ControlWorse,
+    ControlDegraded,
     /// The rollout is paused, and waits for an operator.
     Paused,
     /// An operator has changed the weights, which has ended the rollout.
     TakenOver,
     /// A canary is worse than its control, but the rollout may not or cannot roll it back.
-    CanaryWorse,
+    CanaryDegraded,
     /// A bake has passed.
     Passed,
 }

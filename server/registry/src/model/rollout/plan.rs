@@ -160,24 +160,24 @@ impl Plan {
             return Err(Invalid::new("queries", self.queries.len(), rule));
         }
 
-        check_time("step_time", self.step_seconds, STEP_DAYS_MAX)?;
-        check_time("bake", self.bake_seconds, STEP_DAYS_MAX)?;
-        check_time("check_timeout", self.check_timeout_seconds, STEP_DAYS_MAX)?;
+        check_duration("step_time", self.step_seconds, STEP_DAYS_MAX)?;
+        check_duration("bake", self.bake_seconds, STEP_DAYS_MAX)?;
+        check_duration("check_timeout", self.check_timeout_seconds, STEP_DAYS_MAX)?;
         if let Some(seconds) = self.teardown_after_seconds {
-            check_time("teardown_after", seconds, TEARDOWN_DELAY_DAYS_MAX)?;
+            check_duration("teardown_after", seconds, TEARDOWN_DELAY_DAYS_MAX)?;
         }
         Ok(())
     }
 
     fn check_pauses(&self) -> Result<(), Invalid> {
         for (index, share) in self.pause_at.iter().enumerate() {
-            let is_repeated = self.pause_at[..index].contains(share);
-            if is_repeated || !self.steps.contains(share) {
+            let is_duplicate = self.pause_at[..index].contains(share);
+            if is_duplicate || !self.steps.contains(share) {
                 let rule = format!(
                     "must name each of these steps at most once: {}",
-                    self.steps_as_text()
+                    self.format_steps()
                 );
-                return Err(Invalid::new("pause_at", as_percent(*share), rule));
+                return Err(Invalid::new("pause_at", format_percent(*share), rule));
             }
         }
         Ok(())
@@ -201,21 +201,21 @@ impl Plan {
         } else {
             return Ok(());
         };
-        Err(Invalid::new("steps", self.steps_as_text(), rule))
+        Err(Invalid::new("steps", self.format_steps(), rule))
     }
 
-    fn steps_as_text(&self) -> String {
-        let steps: Vec<String> = self.steps.iter().copied().map(as_percent).collect();
+    fn format_steps(&self) -> String {
+        let steps: Vec<String> = self.steps.iter().copied().map(format_percent).collect();
         steps.join(",")
     }
 }
 
-fn as_percent(share: u32) -> String {
+fn format_percent(share: u32) -> String {
     format!("{}%", percent(share))
 }
 
 /// Checks that a time is at least 1 second and at most `days_max` days.
-fn check_time(field: &str, seconds: u32, days_max: u32) -> Result<(), Invalid> {
+fn check_duration(field: &str, seconds: u32, days_max: u32) -> Result<(), Invalid> {
     if (1..=days_max * DAY_SECONDS).contains(&seconds) {
         return Ok(());
     }

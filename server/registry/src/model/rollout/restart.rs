@@ -18,7 +18,7 @@ pub struct Restart {
     /// The instance.
     pub instance: InstanceId,
     /// Whether the instance belongs to the canary, and not to a control.
-    pub is_of_canary: bool,
+    pub is_canary: bool,
     /// When and how the instance ended.
     pub exit: Exit,
 }

@@ -47,7 +47,7 @@ impl Service {
     }
 
     /// The last change of the weights. `None` if the history has none.
-    pub fn last_change_of_weights(&self) -> Option<&Arc<RouteChange>> {
+    pub fn last_weight_change(&self) -> Option<&Arc<RouteChange>> {
         self.history().find(|change| change.changes_weights())
     }
 
@@ -65,10 +65,10 @@ impl Service {
     }
 
     /// Records what later rollbacks need to know about a change of the route.
-    pub(crate) fn note_raise(&mut self, change: &Arc<RouteChange>) {
-        let raised = self.note_raised_groups(change);
-        self.note_emptied_groups(change, &raised);
-        self.note_changes_of_others(change);
+    pub(crate) fn record_raise(&mut self, change: &Arc<RouteChange>) {
+        let raised = self.record_raised_groups(change);
+        self.record_emptied_groups(change, &raised);
+        self.record_other_group_changes(change);
 
         if change.kind != ChangeKind::Rollback && change.raised().next().is_some() {
             self.last_raise = Some(LastRaise {
@@ -86,7 +86,7 @@ impl Service {
     }
 
     /// Updates the groups whose weight the change raises from 0.
-    fn note_raised_groups(&mut self, change: &Arc<RouteChange>) -> RaisedGroups {
+    fn record_raised_groups(&mut self, change: &Arc<RouteChange>) -> RaisedGroups {
         let is_rollback = change.kind == ChangeKind::Rollback;
         let release_number = self.next_release_number();
         let oldest_before = change
@@ -134,8 +134,8 @@ impl Service {
     }
 
     /// Records for each group that loses all its weight whether it was undone or replaced.
-    fn note_emptied_groups(&mut self, change: &RouteChange, raised: &RaisedGroups) {
-        let takes_back = match change.kind {
+    fn record_emptied_groups(&mut self, change: &RouteChange, raised: &RaisedGroups) {
+        let is_rollback = match change.kind {
             ChangeKind::Rollback => !raised.undoes_rollback,
             // Short of 100%, a canary only empties the canary that it replaces.
             ChangeKind::Canary => change.after.weights.only().is_none(),
@@ -148,7 +148,7 @@ impl Service {
                 .as_ref()
                 .is_some_and(|last| last.change.raised().any(|other| other == name));
             if let Some(group) = self.groups.get_mut(name) {
-                group.was_undone = takes_back || (was_raised_last && !raised.has_new);
+                group.was_undone = is_rollback || (was_raised_last && !raised.has_new);
                 group.was_replaced |= !group.was_undone;
                 group.idle_since = change.revision;
             }
@@ -157,7 +157,7 @@ impl Service {
 
     /// Records for each group that keeps weight whether the change was a decision about the other
     /// groups.
-    fn note_changes_of_others(&mut self, change: &RouteChange) {
+    fn record_other_group_changes(&mut self, change: &RouteChange) {
         let Some(before) = &change.before else {
             return;
         };

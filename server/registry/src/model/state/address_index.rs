@@ -40,7 +40,7 @@ struct Claim {
 
 /// All registrations, ordered by address. Derived from the services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Addresses(OrdSet<Claim>);
+pub(crate) struct AddressIndex(OrdSet<Claim>);
 
 /// An address that several processes have registered, all of which send
 /// keepalives.
@@ -96,7 +96,7 @@ impl Claim {
     }
 }
 
-impl Addresses {
+impl AddressIndex {
     /// Builds the index from all services.
     pub(crate) fn from_services<'a>(services: impl Iterator<Item = &'a Service>) -> Self {
         let claims = services.flat_map(|service| {
@@ -130,7 +130,7 @@ fn takes_address(
         None => service == later_service || later.may_take_address(),
         identity => identity == later.tls_identity(),
     };
-    is_allowed && !later.has_process_of(earlier)
+    is_allowed && !later.is_same_process_as(earlier)
 }
 
 impl Registry {
@@ -152,7 +152,7 @@ impl Registry {
 
     /// The conflict at one address, if it involves an instance of `service`.
     fn conflict_at(&self, service: &ServiceName, address: &Address) -> Option<AddressConflict> {
-        let gets_requests = |name: &ServiceName, instance: &Instance| {
+        let is_serving = |name: &ServiceName, instance: &Instance| {
             let is_leaving = self
                 .service(name)
                 .is_none_or(|service| service.is_leaving(instance));
@@ -160,7 +160,7 @@ impl Registry {
         };
         let serving: Vec<_> = self
             .registered_at(address, Revision(0), Revision(u64::MAX))
-            .filter(|(name, instance)| gets_requests(name, instance))
+            .filter(|(name, instance)| is_serving(name, instance))
             .collect();
 
         // A service may register the address of another service. That concerns the callers of
@@ -181,7 +181,7 @@ impl Registry {
         let (_, first) = instances.first()?;
         let is_shared = instances
             .iter()
-            .any(|(_, instance)| !instance.has_process_of(first));
+            .any(|(_, instance)| !instance.is_same_process_as(first));
         (is_shared && !ours.is_empty()).then(|| AddressConflict {
             address: address.clone(),
             instances,
@@ -194,7 +194,7 @@ impl Registry {
     /// each service could raise alarms for all others.
     pub fn unproven_claims(&self, name: &ServiceName) -> Vec<UnprovenClaim> {
         type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
-        let stays = |(name, instance): Registered<'_>| {
+        let remains = |(name, instance): Registered<'_>| {
             let service = self.service(name);
             service.is_some_and(|service| !service.is_leaving(instance))
         };
@@ -205,10 +205,10 @@ impl Registry {
                 earlier_instance.may_take_address() || earlier_instance.tls_identity().is_some();
             (earlier_instance.suspect_since().is_some() || !has_proof)
                 && later_instance.suspect_since().is_none()
-                && !later_instance.has_process_of(earlier_instance)
+                && !later_instance.is_same_process_as(earlier_instance)
                 && !takes_address(later, earlier)
-                && stays(earlier)
-                && stays(later)
+                && remains(earlier)
+                && remains(later)
         };
 
         let instances = self
@@ -269,7 +269,7 @@ impl Registry {
 
     /// The instances that lose their address to a newly registered instance. Returns the SUSPECT
     /// instances first, then the others.
-    pub(crate) fn lose_address_to(
+    pub(crate) fn leases_displaced_by(
         &self,
         service: &ServiceName,
         instance: &Arc<Instance>,
@@ -283,7 +283,7 @@ impl Registry {
         // If the same process made the last registration, it already took the address from the
         // others.
         let is_same_process = |(_, last): (_, &Arc<Instance>)| {
-            instance.process_id.is_some() && last.has_process_of(instance)
+            instance.process_id.is_some() && last.is_same_process_as(instance)
         };
         if earlier().next().is_none_or(is_same_process) {
             return Default::default();

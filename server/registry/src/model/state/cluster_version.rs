@@ -13,8 +13,8 @@
 //! `tests/system/upgrade/next_release.rs` has an example of a new command and a new field.
 
 use crate::model::command::Command;
-use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
+use crate::model::outcome::Output;
 use crate::model::rejection::Rejection;
 use crate::model::state::Registry;
 
@@ -53,8 +53,8 @@ impl Registry {
 
     /// Raises the cluster version. Never lowers it, because the log may have
     /// entries of the current version.
-    pub(crate) fn set_cluster_version(&mut self, version: u32) -> Done {
+    pub(crate) fn set_cluster_version(&mut self, version: u32) -> Output {
         self.cluster_version = self.cluster_version.max(version);
-        Done::without_events(Outcome::ClusterVersion(self.cluster_version))
+        Output::without_events(Outcome::ClusterVersion(self.cluster_version))
     }
 }

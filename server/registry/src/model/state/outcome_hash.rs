@@ -27,8 +27,8 @@ impl OutcomeHash {
 
     /// Adds a fact, such as a group's weight.
     pub(crate) fn add(&mut self, name: &str, value: u64) {
-        let named = xxh3_64_with_seed(name.as_bytes(), self.latest);
-        self.latest = xxh3_64_with_seed(&value.to_le_bytes(), named);
+        let seed = xxh3_64_with_seed(name.as_bytes(), self.latest);
+        self.latest = xxh3_64_with_seed(&value.to_le_bytes(), seed);
     }
 }
 

@@ -36,7 +36,7 @@ impl Rollouts {
     }
 
     /// The rollouts and the bakes of a service, newest first.
-    pub fn of_service(
+    pub fn for_service(
         &self,
         service: &ServiceName,
     ) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
@@ -45,15 +45,15 @@ impl Rollouts {
     }
 
     /// The rollout or the bake that judges a service now.
-    pub fn judged(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
-        self.of_service(service)
+    pub fn under_analysis(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
+        self.for_service(service)
             .next()
-            .filter(|rollout| rollout.is_judged())
+            .filter(|rollout| rollout.is_under_analysis())
     }
 
     /// The live rollout or bake of a service.
     pub fn live(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
-        self.of_service(service)
+        self.for_service(service)
             .next()
             .filter(|rollout| rollout.is_live())
     }
@@ -78,7 +78,7 @@ impl Rollouts {
     /// Drops the closed rollouts of a service, except for the newest `keep`.
     pub(crate) fn drop_closed(&mut self, service: &ServiceName, keep: usize) {
         let closed = self
-            .of_service(service)
+            .for_service(service)
             .filter(|rollout| !rollout.is_open());
         let ids: Vec<Revision> = closed.skip(keep).map(|rollout| rollout.id).collect();
         for id in ids {

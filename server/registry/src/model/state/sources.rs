@@ -28,7 +28,10 @@ impl Registry {
     }
 
     /// The services that may have instances of a source.
-    pub fn services_of<'a>(&'a self, source: &'a SourceName) -> impl Iterator<Item = &'a Service> {
+    pub fn services_for_source<'a>(
+        &'a self,
+        source: &'a SourceName,
+    ) -> impl Iterator<Item = &'a Service> {
         self.allowed()
             .filter(move |(_, namespaces)| namespaces.iter().any(|from| from.source == *source))
             .filter_map(|(name, _)| self.service(name))
@@ -83,8 +86,8 @@ impl Registry {
 
         if self.allowed_in(service).len() >= NAMESPACES_MAX {
             return Err(Rejection::Full {
-                what: format!("the number of namespaces of service {service}"),
-                bound: NAMESPACES_MAX as u64,
+                description: format!("the number of namespaces of service {service}"),
+                limit: NAMESPACES_MAX as u64,
                 remedy: "deny some".to_owned(),
                 verb: Some(Verb::DenySource),
             });
@@ -93,8 +96,8 @@ impl Registry {
         let by_service = &self.cluster.allowed;
         if by_service.len() >= SERVICES_MAX && !by_service.contains_key(service) {
             return Err(Rejection::Full {
-                what: "the number of services of sources".to_owned(),
-                bound: SERVICES_MAX as u64,
+                description: "the number of services of sources".to_owned(),
+                limit: SERVICES_MAX as u64,
                 remedy: "forget some".to_owned(),
                 verb: Some(Verb::ForgetUnused),
             });
@@ -107,7 +110,7 @@ impl Registry {
     }
 
     /// Allows or denies a namespace at the request of an operator.
-    pub(crate) fn decide_allowed(
+    pub(crate) fn update_allowed(
         &mut self,
         service: &ServiceName,
         from: &SourceNamespace,

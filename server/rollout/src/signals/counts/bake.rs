@@ -41,11 +41,11 @@ pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
     let rate = canary.mean()?;
     let is_elevated = rate > control.mean().unwrap_or(0.0) + MARGIN_MIN;
     let exceeds_threshold = is_elevated && Some(rate) > step.threshold();
-    let mostly_fails = fault == Fault::Failure && rate >= 0.5;
+    let is_mostly_failing = fault == Fault::Failure && rate >= 0.5;
 
-    let doubt = if is_elevated && step.may_be_beyond() {
+    let caveat = if is_elevated && step.may_exceed_threshold() {
         Finding::NotProvenWithinThreshold
-    } else if exceeds_threshold || mostly_fails {
+    } else if exceeds_threshold || is_mostly_failing {
         Finding::NotSignificant
     } else {
         return None;
@@ -56,12 +56,12 @@ pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
         Classification::Inconclusive,
         Errors::Elevated { fault, counts },
     );
-    assessment.add(doubt);
+    assessment.add(caveat);
     Some(assessment)
 }
 
 impl Bake {
-    pub(super) fn begin_step(&mut self) {
+    pub(super) fn start_step(&mut self) {
         self.failures = Breakdown::default();
         self.allowed = 0.0;
     }
@@ -80,9 +80,8 @@ impl Bake {
         };
 
         // A plan may tolerate more than the default. The proof then allows as much more.
-        let beyond_default =
-            threshold.above(baseline) - (1.5 * baseline).max(baseline + MARGIN_MIN);
-        let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + beyond_default.max(0.0);
+        let extra_margin = threshold.above(baseline) - (1.5 * baseline).max(baseline + MARGIN_MIN);
+        let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + extra_margin.max(0.0);
 
         self.failures.merge(canary, weight);
         self.allowed += (baseline + margin) * canary.all.requests * weight;
@@ -90,7 +89,7 @@ impl Bake {
 
     /// The answer while the proof is not complete. It is complete when an upper confidence bound of
     /// the canary's failure rate is within the allowed rate.
-    pub(super) fn missing_proof(&self, step: &Totals) -> Option<Assessment> {
+    pub(super) fn insufficient_evidence(&self, step: &Totals) -> Option<Assessment> {
         let all = self.failures.all;
         let rest = self.failures.without_outlier();
 

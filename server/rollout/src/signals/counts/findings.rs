@@ -1,12 +1,12 @@
 //! Picks the numbers that explain a verdict about errors.
 
-use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::rate::significantly_exceeds;
 use trimtab_proto::requests::method;
 
 use super::{Counts, State};
 use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::{Errors, Finding, Rates};
-use crate::statistics::outliers::Compared;
+use crate::statistics::outliers::PeerComparison;
 
 impl Counts {
     /// The method that has most of the faults beyond the threshold, although it has less than half
@@ -30,10 +30,12 @@ impl Counts {
     ) -> Assessment {
         let all = &self.state.all.step;
         let minute = self.minute();
-        let of_method = method.and_then(|method| self.state.methods.get_key_value(method));
-        let (totals, is_last_minute) = match of_method {
+        let method_entry = method.and_then(|method| self.state.methods.get_key_value(method));
+        let (totals, is_last_minute) = match method_entry {
             Some((_, count)) => (&count.step, false),
-            None if all.is_clearly_beyond() || minute.excess() <= 0.0 => (all, false),
+            None if all.is_significantly_above_threshold() || minute.excess() <= 0.0 => {
+                (all, false)
+            }
             None => (&minute, true),
         };
 
@@ -48,7 +50,7 @@ impl Counts {
         if let Some(method) = method {
             let most = self
                 .statuses
-                .of(method)
+                .rows_for(method)
                 .iter()
                 .max_by_key(|row| row.sums.requests);
             findings.push(Finding::Errors(Errors::InMethod {
@@ -83,7 +85,7 @@ impl Counts {
 
     /// Names a proven outlier of the canary. A drain helps only if the other instances are healthy.
     pub(super) fn faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
-        let (id, Compared { own, others }) = self.outliers.canary.proven().next()?;
+        let (id, PeerComparison { own, others }) = self.outliers.canary.confirmed().next()?;
         let instance = context
             .ready
             .canary
@@ -102,8 +104,8 @@ impl Counts {
         let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.requests;
         // A drain is advised only if the other instances have had enough calls and look healthy.
         // Their first failures may have been left out as cold starts, so two are added.
-        if others.requests >= 30.0 && !clearly_exceeds(others.total + 2.0, tolerated) {
-            assessment.add(Finding::CanDrain(id.clone()));
+        if others.requests >= 30.0 && !significantly_exceeds(others.total + 2.0, tolerated) {
+            assessment.add(Finding::SuggestDrain(id.clone()));
         }
         Some(assessment)
     }

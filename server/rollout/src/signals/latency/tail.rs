@@ -10,7 +10,7 @@ use trimtab_proto::latency::Latencies;
 use crate::assessment::Context;
 use crate::finding::{Caveat, Quantity};
 use crate::sides::{Side, Sides};
-use crate::signals::series::{Compared, Measured, Rule};
+use crate::signals::series::{MeanComparison, Measurements, Rule};
 use crate::step::LONG_WINDOW;
 
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl Tails {
         context: &Context<'_>,
         rule: &Rule,
         means: impl Fn() -> Option<Sides<f64>>,
-    ) -> impl Iterator<Item = Compared> {
+    ) -> impl Iterator<Item = MeanComparison> {
         [("p95", 0.95), ("p99", 0.99)]
             .into_iter()
             .filter_map(move |(name, rank)| {
@@ -65,9 +65,9 @@ impl Tails {
                     quantity: Quantity::Percentile(name),
                     ..rule.clone()
                 };
-                let compare = |left_out: f64| {
+                let compare = |excluded: f64| {
                     let now = context.clock.seen;
-                    let ranks = Sides::new(rank - left_out, rank);
+                    let ranks = Sides::new(rank - excluded, rank);
                     rule.compare(
                         context,
                         &Percentile {
@@ -78,33 +78,33 @@ impl Tails {
                     )
                 };
 
-                let whole = compare(0.0)?;
-                if !whole.metric.exceeds_threshold {
-                    return Some(whole);
+                let overall = compare(0.0)?;
+                if !overall.metric.exceeds_threshold {
+                    return Some(overall);
                 }
 
-                let plain = Sides::from_fn(|side| {
+                let unweighted = Sides::from_fn(|side| {
                     let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
                     sum.mean_latency().map(millis)
                 });
-                let plain = plain.both()?;
+                let unweighted = unweighted.both()?;
                 let means = means()?;
-                let added = plain.canary - plain.control * means.canary / means.control;
-                let left_out = (added / (whole.metric.threshold() - plain.control)).max(0.0);
-                let mut rest = compare(left_out)?;
+                let added = unweighted.canary - unweighted.control * means.canary / means.control;
+                let excluded = (added / (overall.metric.threshold() - unweighted.control)).max(0.0);
+                let mut rest = compare(excluded)?;
                 if !rest.metric.exceeds_threshold {
-                    rest.remark = Some(Caveat::RequestMix);
+                    rest.caveat = Some(Caveat::RequestMix);
                 }
 
                 // An operator compares the verdict with a dashboard, so it shows the true
                 // percentile.
-                rest.metric = whole.metric;
+                rest.metric = overall.metric;
                 Some(rest)
             })
     }
 }
 
-impl Measured for Percentile<'_> {
+impl Measurements for Percentile<'_> {
     fn values(&self, ages: Range<u32>) -> Option<Sides<f64>> {
         let value = |side| {
             let mut sum = Latencies::default();

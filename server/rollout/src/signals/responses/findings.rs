@@ -5,23 +5,23 @@ use crate::assessment::{Assessment, Classification};
 use crate::finding::{Finding, NoData, Response};
 use crate::sides::Sides;
 use crate::signals::RESPONSES;
-use crate::statistics::outliers::Compared;
+use crate::statistics::outliers::PeerComparison;
 
 impl Responses {
-    pub(super) fn report_loss(
+    pub(super) fn report_missing_feature(
         &self,
         classification: Classification,
-        lost: Feature<'_>,
+        lost_feature: Feature<'_>,
     ) -> Assessment {
-        let Feature { method, name, .. } = lost;
-        let step = &lost.count.step;
-        let lacking = Sides::new(step.canary.all.mean(), step.control.mean());
-        let finding = Response::Lost {
+        let Feature { method, name, .. } = lost_feature;
+        let step = &lost_feature.count.step;
+        let missing = Sides::new(step.canary.all.mean(), step.control.mean());
+        let finding = Response::MissingFeature {
             method: method.to_owned(),
             feature: name.to_owned(),
-            lacking: lacking.both(),
-            samples: lost.count.all_steps.requests,
-            status: lost.status,
+            missing: missing.both(),
+            samples: lost_feature.count.all_steps.requests,
+            status: lost_feature.status,
         };
         let mut assessment = Assessment::new(classification, finding);
 
@@ -29,7 +29,7 @@ impl Responses {
             .ranked()
             .into_iter()
             .filter(|other| {
-                (other.method, other.status) == (method, lost.status)
+                (other.method, other.status) == (method, lost_feature.status)
                     && other.name != name
                     && other.count.step.excess() > 0.0
             })
@@ -37,14 +37,14 @@ impl Responses {
             .collect();
         let ignored = if others.is_empty() { name } else { method };
         if !others.is_empty() {
-            assessment.add(Response::AlsoLost(others));
+            assessment.add(Response::AlsoMissing(others));
             if is_field(name) {
                 assessment.add(Response::MayBeErrors);
             }
         }
 
         assessment.add(match classification {
-            Classification::WorseCount => Finding::CanIgnore {
+            Classification::WorseCount => Finding::SuggestIgnore {
                 signal: RESPONSES,
                 detail: Some(ignored.to_owned()),
             },
@@ -64,14 +64,14 @@ impl Responses {
             ..
         } = self.step;
         if samples == 0 {
-            return Assessment::new(Classification::NotJudged, NoData::NoSamples);
+            return Assessment::new(Classification::Skipped, NoData::NoSamples);
         }
 
         let compared = Response::Compared {
             samples,
             with_fields,
         };
-        let mut assessment = Assessment::new(Classification::Passes, compared);
+        let mut assessment = Assessment::new(Classification::Pass, compared);
 
         let missed: Vec<String> = self
             .methods
@@ -87,11 +87,11 @@ impl Responses {
 
     /// Names an instance of the canary whose responses differ from those of its other instances.
     pub(super) fn faulty_instance(&self) -> Option<Assessment> {
-        let (id, Compared { own, others }) = self.outliers.proven().next()?;
+        let (id, PeerComparison { own, others }) = self.outliers.confirmed().next()?;
         let ranked = self.ranked().into_iter();
         let most = ranked.max_by(|a, b| a.count.step.excess().total_cmp(&b.count.step.excess()))?;
 
-        let finding = Response::LostByInstance {
+        let finding = Response::MissingOnInstance {
             instance: id.clone(),
             method: most.method.to_owned(),
             feature: most.name.to_owned(),
@@ -99,7 +99,7 @@ impl Responses {
             others: others.mean()?,
         };
         let mut assessment = Assessment::new(Classification::Suspected, finding);
-        assessment.add(Finding::CanDrain(id.clone()));
+        assessment.add(Finding::SuggestDrain(id.clone()));
         Some(assessment)
     }
 }

@@ -31,11 +31,11 @@ fn evidence_agrees_with_the_vectors() {
         for control in rollout["before"].as_array().unwrap() {
             add(&mut test, &Value::Null, control);
         }
-        test.begin_step();
+        test.start_step();
         for (index, interval) in rollout["intervals"].as_array().unwrap().iter().enumerate() {
             add(&mut test, &interval["canary"], &interval["control"]);
             if interval["begins_step"] == true {
-                test.begin_step();
+                test.start_step();
             }
             let error = (test.evidence() / interval["evidence"].as_f64().unwrap() - 1.0).abs();
             assert!(error < 1e-9, "{}, {index}: {error}", rollout["name"]);

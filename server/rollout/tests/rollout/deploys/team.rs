@@ -14,7 +14,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::State;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
-use trimtab_rollout::Judge;
+use trimtab_rollout::Analyzer;
 
 use super::job::Flags;
 use crate::registry::{Log, rollback};
@@ -37,20 +37,20 @@ pub(super) struct Team {
     undeployed: BTreeSet<&'static str>,
     /// Releases that have restarted during the current bake.
     restarted: BTreeSet<&'static str>,
-    judge: Option<(Revision, Judge)>,
+    analyzer: Option<(Revision, Analyzer)>,
 }
 
 impl Team {
     pub(super) fn new(first: &'static str) -> Self {
         let mut log = Log::new(&[], 2);
-        log.grow("s", first);
+        log.register_group("s", first);
         Self {
             log,
             builds: BTreeMap::from([(first, Build::Good)]),
             predecessors: BTreeMap::new(),
             undeployed: BTreeSet::new(),
             restarted: BTreeSet::new(),
-            judge: None,
+            analyzer: None,
         }
     }
 
@@ -66,7 +66,7 @@ impl Team {
     }
 
     pub(super) fn install(&mut self, name: &'static str, build: Build) {
-        self.log.grow("s", name);
+        self.log.register_group("s", name);
         self.builds.insert(name, build);
         self.undeployed.insert(name);
         self.forget_predecessor(name);
@@ -90,7 +90,7 @@ impl Team {
 
     pub(super) fn restart_registry(&mut self) {
         self.log.term += 1;
-        self.judge = None;
+        self.analyzer = None;
     }
 
     pub(super) fn shift(&mut self, target: Target, flags: Flags) -> bool {
@@ -177,21 +177,21 @@ impl Team {
         };
 
         let load = self.serve();
-        self.judge.take_if(|(id, _)| *id != bake.id);
-        let (_, judge) = self
-            .judge
-            .get_or_insert_with(|| (bake.id, Judge::new(&bake, &History::default())));
-        judge.follow(&bake);
-        judge.add(&self.log.registry, &bake, &[load], self.log.now_ms);
+        self.analyzer.take_if(|(id, _)| *id != bake.id);
+        let (_, analyzer) = self
+            .analyzer
+            .get_or_insert_with(|| (bake.id, Analyzer::new(&bake, &History::default())));
+        analyzer.sync_step(&bake);
+        analyzer.add(&self.log.registry, &bake, &[load], self.log.now_ms);
 
-        let (to, finding) = judge.decide(&self.log.registry, &bake);
+        let (to, finding) = analyzer.decide(&self.log.registry, &bake);
         let command = Command::MoveRollout(MoveRollout {
             term: self.log.term,
             id: bake.id,
             from: bake.revision,
             to,
             finding,
-            checkpoint: judge.checkpoint().encode_to_vec().into(),
+            checkpoint: analyzer.checkpoint().encode_to_vec().into(),
             at_ms: self.log.now_ms,
         });
         self.apply(&command).unwrap();

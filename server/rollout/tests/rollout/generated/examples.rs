@@ -4,7 +4,7 @@ use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_registry::rollout::{IfNoData, NotificationKind};
 
 use super::outcome::{Outcome, run};
-use super::service::{Autoscaler, Effect, Fault, Peak, Place, Service};
+use super::service::{Autoscaler, Effect, Fault, FaultLocation, Peak, Service};
 
 const SEEDS: u64 = 5;
 
@@ -19,7 +19,7 @@ fn service(requests_per_second: f64) -> Service {
         streams: 0.0,
         stream_minutes: 5.0,
         heavy_user: None,
-        cold_failures: None,
+        cold_start_failures: None,
         autoscaler: Autoscaler::Never,
         peak: None,
         fault: None,
@@ -30,28 +30,31 @@ fn service(requests_per_second: f64) -> Service {
 }
 
 /// A steady fault that begins at this minute of the rollout.
-fn fault(place: Place, effect: Effect, minute: f64) -> Option<Fault> {
+fn fault(location: FaultLocation, effect: Effect, minute: f64) -> Option<Fault> {
     Some(Fault {
-        place,
+        location,
         effect,
         seconds: 60.0,
         minutes: minute..f64::INFINITY,
     })
 }
 
-fn errors(part: f64) -> Effect {
-    Effect::Errors { part, status: 500 }
+fn errors(fraction: f64) -> Effect {
+    Effect::Errors {
+        fraction,
+        status: 500,
+    }
 }
 
 #[track_caller]
-fn check(service: &Service, is_right: impl Fn(&Outcome) -> bool) {
+fn check(service: &Service, is_correct: impl Fn(&Outcome) -> bool) {
     let outcomes: Vec<Outcome> = (0..SEEDS)
         .into_par_iter()
         .map(|seed| run(service, seed))
         .collect();
     for outcome in outcomes {
         assert!(
-            is_right(&outcome) && outcome.harmful_move.is_none(),
+            is_correct(&outcome) && outcome.harmful_move.is_none(),
             "{service:?} {outcome:?}"
         );
     }
@@ -67,14 +70,16 @@ fn peak_after_shipping_does_not_go_to_an_old_release_that_was_scaled_down() {
         }),
         ..service(100.0)
     };
-    check(&service, |outcome| outcome.end.shares.last() == Some(&100));
+    check(&service, |outcome| {
+        outcome.summary.shares.last() == Some(&100)
+    });
 }
 
 #[test]
 fn old_release_that_breaks_in_the_bake_does_not_get_the_calls_back() {
     for requests_per_second in [0.5, 2.0, 10.0] {
         let service = Service {
-            fault: fault(Place::Control, errors(0.3), 6.0),
+            fault: fault(FaultLocation::Control, errors(0.3), 6.0),
             ..service(requests_per_second)
         };
         check(&service, Outcome::has_shipped);
@@ -85,7 +90,7 @@ fn old_release_that_breaks_in_the_bake_does_not_get_the_calls_back() {
 fn release_that_fails_each_call_does_not_ship_with_one_call_a_minute() {
     let service = Service {
         if_no_data: IfNoData::Continue,
-        fault: fault(Place::Canary, errors(1.0), 0.0),
+        fault: fault(FaultLocation::Canary, errors(1.0), 0.0),
         ..service(1.0 / 60.0)
     };
     check(&service, |outcome| !outcome.has_shipped());
@@ -96,19 +101,19 @@ fn one_call_in_10_seconds_is_enough_for_both_verdicts() {
     check(&service(0.1), Outcome::has_shipped_without_a_hold);
 
     let broken = Service {
-        fault: fault(Place::Canary, errors(1.0), 0.0),
+        fault: fault(FaultLocation::Canary, errors(1.0), 0.0),
         ..service(0.1)
     };
     check(&broken, |outcome| {
-        outcome.is_rolled_back() && outcome.end.minute < 60.0
+        outcome.is_rolled_back() && outcome.summary.minute < 60.0
     });
 }
 
 #[test]
 fn harm_to_both_releases_does_not_become_the_baseline() {
-    let shared = Place::Dependency { from_share: 0.2 };
+    let shared = FaultLocation::Dependency { from_share: 0.2 };
     let service = Service {
-        fault: fault(shared, Effect::Slowness(10.0), 0.0),
+        fault: fault(shared, Effect::Slowdown(10.0), 0.0),
         ..service(100.0)
     };
     check(&service, |outcome| !outcome.has_shipped());
@@ -117,7 +122,7 @@ fn harm_to_both_releases_does_not_become_the_baseline() {
 #[test]
 fn release_that_is_very_slow_for_3_seconds_in_each_minute_does_not_ship() {
     let mut service = Service {
-        fault: fault(Place::Canary, Effect::Slowness(90.0), 0.0),
+        fault: fault(FaultLocation::Canary, Effect::Slowdown(90.0), 0.0),
         ..service(20.0)
     };
     service.fault.as_mut().unwrap().seconds = 3.0;
@@ -136,7 +141,7 @@ fn healthy_release_ships_if_half_of_the_calls_are_long_streams() {
 #[test]
 fn healthy_quiet_release_ships_although_each_instance_fails_its_first_calls() {
     let service = Service {
-        cold_failures: Some(3),
+        cold_start_failures: Some(3),
         ..service(0.5)
     };
     check(&service, Outcome::has_shipped_without_a_hold);
@@ -151,7 +156,7 @@ fn errors_that_vanish_while_both_releases_run_stay_in_the_baseline() {
     check(&service, |outcome| {
         outcome.has_shipped()
             && !outcome
-                .end
+                .summary
                 .notifications
                 .contains(&NotificationKind::SteppedBack)
     });
@@ -162,11 +167,11 @@ fn rollback_to_a_shrunken_control_is_tried_and_then_completed() {
     let service = Service {
         autoscaler: Autoscaler::Always,
         utilization: 0.2,
-        fault: fault(Place::Canary, errors(0.03), 10.0),
+        fault: fault(FaultLocation::Canary, errors(0.03), 10.0),
         ..service(100.0)
     };
     check(&service, |outcome| {
-        outcome.end.shares.ends_with(&[50, 1, 0])
+        outcome.summary.shares.ends_with(&[50, 1, 0])
     });
 }
 
@@ -175,21 +180,23 @@ fn rollback_that_overloads_a_shrunken_control_is_undone() {
     let service = Service {
         autoscaler: Autoscaler::Always,
         utilization: 0.8,
-        fault: fault(Place::Canary, errors(0.03), 10.0),
+        fault: fault(FaultLocation::Canary, errors(0.03), 10.0),
         ..service(100.0)
     };
     check(&service, |outcome| {
-        outcome.end.shares.ends_with(&[50, 1, 50]) && outcome.end.was_held()
+        outcome.summary.shares.ends_with(&[50, 1, 50]) && outcome.summary.was_held()
     });
 }
 
 #[test]
 fn open_streams_do_not_make_a_step_back_look_harmful() {
     for seed in [7_000_448, 9_000_226] {
-        let end = run(&Service::draw(seed), seed).end;
+        let summary = run(&Service::draw(seed), seed).summary;
         assert!(
-            !end.notifications.contains(&NotificationKind::ControlWorse),
-            "{end:?}"
+            !summary
+                .notifications
+                .contains(&NotificationKind::ControlDegraded),
+            "{summary:?}"
         );
     }
 }

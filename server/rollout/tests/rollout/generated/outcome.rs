@@ -5,7 +5,7 @@ use trimtab_registry::rollout::{Plan, State};
 use super::service::Service;
 use super::traffic::{INTERVAL_SECONDS, Traffic};
 use crate::registry::Log;
-use crate::run::{End, Moment, Run};
+use crate::run::{Moment, Run, Summary};
 
 /// Each rollout is watched for this time. One that is still at work then gets up to three hours.
 const MINUTES: f64 = 60.0;
@@ -13,7 +13,7 @@ const MINUTES: f64 = 60.0;
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) is_script: bool,
-    pub(crate) end: End,
+    pub(crate) summary: Summary,
     /// The minute of a move back that clearly raised the harm, and that was not undone in time.
     pub(crate) harmful_move: Option<f64>,
     /// The expected harmed calls of the first hour, beyond those of the better release alone.
@@ -23,7 +23,7 @@ pub(crate) struct Outcome {
 }
 
 /// A move back that has clearly raised the harm.
-struct Mistake {
+struct HarmfulMove {
     minute: f64,
     earlier_share: f64,
 }
@@ -44,10 +44,10 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
     });
 
     let minutes_to_undo = (300.0 / service.requests_per_second / 60.0).max(5.0);
-    let mut mistakes: Vec<Mistake> = Vec::new();
+    let mut suspect_moves: Vec<HarmfulMove> = Vec::new();
     let mut outcome = Outcome {
         is_script: run.log.rollout().is_bake(),
-        end: run.end(),
+        summary: run.summary(),
         harmful_move: None,
         avoidable_harm: 0.0,
         was_overloaded: false,
@@ -56,16 +56,16 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
     loop {
         let at = run.moment();
         let rollout = run.log.rollout();
-        let is_at_work = rollout.state == State::Progressing && at.minute < 3.0 * MINUTES;
-        if at.minute >= MINUTES && !is_at_work && mistakes.is_empty() {
+        let is_in_progress = rollout.state == State::Progressing && at.minute < 3.0 * MINUTES;
+        if at.minute >= MINUTES && !is_in_progress && suspect_moves.is_empty() {
             return Outcome {
-                end: run.end(),
+                summary: run.summary(),
                 ..outcome
             };
         }
 
         traffic.scale(&mut run.log, at);
-        if rollout.is_judged() {
+        if rollout.is_under_analysis() {
             let load = traffic.interval(&run.log, at);
             run.add(load);
         } else {
@@ -75,20 +75,20 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
         let harm = |share| traffic.harm(Moment { share, ..at });
         let share = run.moment().share;
         if share < at.share {
-            mistakes.push(Mistake {
+            suspect_moves.push(HarmfulMove {
                 minute: at.minute,
                 earlier_share: at.share,
             });
         }
-        mistakes.retain(|mistake| {
-            share < mistake.earlier_share
-                && is_clearly_more(harm(share), harm(mistake.earlier_share))
+        suspect_moves.retain(|suspect| {
+            share < suspect.earlier_share
+                && is_much_higher(harm(share), harm(suspect.earlier_share))
         });
-        if let Some(oldest) = mistakes.first()
+        if let Some(oldest) = suspect_moves.first()
             && at.minute > oldest.minute + minutes_to_undo
         {
             outcome.harmful_move = Some(oldest.minute);
-            mistakes.clear();
+            suspect_moves.clear();
         }
 
         let rate = service.rate_at(at.minute);
@@ -102,20 +102,21 @@ pub(crate) fn run_plan(service: &Service, seed: u64, plan: Plan) -> Outcome {
     }
 }
 
-fn is_clearly_more(harm: f64, other: f64) -> bool {
+fn is_much_higher(harm: f64, other: f64) -> bool {
     harm > (1.25 * other).max(other + 0.02)
 }
 
 impl Outcome {
     pub(crate) fn has_shipped(&self) -> bool {
-        self.end.shipped_at.is_some()
+        self.summary.shipped_at.is_some()
     }
 
     pub(crate) fn has_shipped_without_a_hold(&self) -> bool {
-        self.has_shipped() && (self.end.held_at.is_none() || self.end.held_at > self.end.shipped_at)
+        self.has_shipped()
+            && (self.summary.held_at.is_none() || self.summary.held_at > self.summary.shipped_at)
     }
 
     pub(crate) fn is_rolled_back(&self) -> bool {
-        self.end.state == State::RolledBack
+        self.summary.state == State::RolledBack
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct Service {
     /// If it is set, all users are sticky, and one of them makes this part of the calls.
     pub(crate) heavy_user: Option<f64>,
     /// If it is set, a new process is slow at first, and fails so many calls.
-    pub(crate) cold_failures: Option<u64>,
+    pub(crate) cold_start_failures: Option<u64>,
     pub(crate) autoscaler: Autoscaler,
     pub(crate) peak: Option<Peak>,
     pub(crate) fault: Option<Fault>,
@@ -55,7 +55,7 @@ pub(crate) struct Peak {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Fault {
-    pub(crate) place: Place,
+    pub(crate) location: FaultLocation,
     pub(crate) effect: Effect,
     /// It is active for so many seconds of each minute. A steady fault has 60.
     pub(crate) seconds: f64,
@@ -64,7 +64,7 @@ pub(crate) struct Fault {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Place {
+pub(crate) enum FaultLocation {
     Canary,
     Control,
     /// The first instance of one release.
@@ -80,9 +80,9 @@ pub(crate) enum Place {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effect {
     /// This part of the calls gets this status.
-    Errors { part: f64, status: u16 },
+    Errors { fraction: f64, status: u16 },
     /// Each call takes so many times as long.
-    Slowness(f64),
+    Slowdown(f64),
 }
 
 impl Service {
@@ -100,7 +100,7 @@ impl Service {
             heavy_user: random
                 .random_bool(0.25)
                 .then(|| random.random_range(0.0..0.2)),
-            cold_failures: random.random_bool(0.4).then(|| random.random_range(0..=3)),
+            cold_start_failures: random.random_bool(0.4).then(|| random.random_range(0..=3)),
             autoscaler: match random.random_range(0..100) {
                 0..70 => Autoscaler::Never,
                 70..97 => Autoscaler::AfterShipping,
@@ -143,35 +143,35 @@ impl Peak {
 
 impl Fault {
     fn draw(random: &mut SmallRng) -> Self {
-        let place = match random.random_range(0..100) {
-            0..45 => Place::Canary,
-            45..65 => Place::Control,
-            65..80 => Place::Machine {
+        let location = match random.random_range(0..100) {
+            0..45 => FaultLocation::Canary,
+            45..65 => FaultLocation::Control,
+            65..80 => FaultLocation::Machine {
                 is_canary: random.random(),
             },
-            80..90 => Place::Dependency { from_share: 0.0 },
-            _ => Place::Dependency {
+            80..90 => FaultLocation::Dependency { from_share: 0.0 },
+            _ => FaultLocation::Dependency {
                 from_share: random.random_range(0.1..1.0),
             },
         };
 
         let effect = if random.random_bool(0.65) {
             Effect::Errors {
-                part: log_uniform(random, 0.02..2.0).min(1.0),
+                fraction: log_uniform(random, 0.02..2.0).min(1.0),
                 status: if random.random_bool(0.8) { 500 } else { 404 },
             }
         } else {
-            Effect::Slowness(log_uniform(random, 2.0..30.0))
+            Effect::Slowdown(log_uniform(random, 2.0..30.0))
         };
 
         let start = f64::from(random.random_bool(0.5)) * random.random_range(0.0..30.0);
-        let length = match place {
-            Place::Dependency { from_share: 0.0 } => random.random_range(2.0..15.0),
+        let length = match location {
+            FaultLocation::Dependency { from_share: 0.0 } => random.random_range(2.0..15.0),
             _ => f64::INFINITY,
         };
 
         Self {
-            place,
+            location,
             effect,
             seconds: if random.random_bool(0.75) {
                 60.0

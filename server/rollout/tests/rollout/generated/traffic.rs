@@ -10,7 +10,7 @@ use trimtab_load::table::{Row, Sums};
 use trimtab_proto::requests::Status;
 use trimtab_registry::instance::Instance;
 
-use super::service::{Autoscaler, Effect, Place, Service};
+use super::service::{Autoscaler, Effect, FaultLocation, Service};
 use crate::cases::{MEDIAN_MS, normal};
 use crate::registry::Log;
 use crate::releases::count;
@@ -61,11 +61,11 @@ struct Machine {
 }
 
 /// What an instance does with a call.
-struct Behaviour {
+struct Behavior {
     /// The part of the calls that fail, and the part of the rest that wrongly gets 404.
-    fails: f64,
+    error_rate: f64,
     not_found: f64,
-    slowness: f64,
+    slowdown: f64,
 }
 
 impl<'a> Traffic<'a> {
@@ -105,7 +105,7 @@ impl<'a> Traffic<'a> {
         let mut harmed = 0.0;
         for release in &self.releases {
             for machine in 0..release.machines.len() {
-                let harm = |is_active| self.behaviour(release, machine, at, is_active).harm();
+                let harm = |is_active| self.behavior(release, machine, at, is_active).harm();
                 harmed +=
                     self.load(release, at) * (active * harm(true) + (1.0 - active) * harm(false));
             }
@@ -114,7 +114,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// The parts of all calls that a release gets from the heavy user, and from all others.
-    fn parts(&self, release: &Release, share: f64) -> [f64; 2] {
+    fn fractions(&self, release: &Release, share: f64) -> [f64; 2] {
         let heavy = self.service.heavy_user.unwrap_or(0.0);
         let has_heavy = (self.heavy_bucket < share) == release.is_canary;
         let share = if release.is_canary {
@@ -127,44 +127,43 @@ impl<'a> Traffic<'a> {
 
     /// The calls that each instance of a release gets in a second.
     fn load(&self, release: &Release, at: Moment) -> f64 {
-        let [heavy, others] = self.parts(release, at.share);
+        let [heavy, others] = self.fractions(release, at.share);
         (heavy + others) * self.service.rate_at(at.minute) / release.machines.len() as f64
     }
 
     /// `is_active` says whether the call falls into a burst of the fault.
-    fn behaviour(
-        &self,
-        release: &Release,
-        machine: usize,
-        at: Moment,
-        is_active: bool,
-    ) -> Behaviour {
+    fn behavior(&self, release: &Release, machine: usize, at: Moment, is_active: bool) -> Behavior {
         // Calls queue as an instance nears its capacity, and it refuses those beyond it.
         let speed = release.machines[machine].speed;
         let utilization = self.load(release, at) / (self.service.capacity() * speed);
-        let mut behaviour = Behaviour {
-            fails: 1.0 - (1.0 - self.service.errors) / utilization.max(1.0),
+        let mut behavior = Behavior {
+            error_rate: 1.0 - (1.0 - self.service.errors) / utilization.max(1.0),
             not_found: 0.0,
-            slowness: 1.0 / speed / (1.0 - utilization.min(0.97).powi(3)),
+            slowdown: 1.0 / speed / (1.0 - utilization.min(0.97).powi(3)),
         };
 
         let Some(fault) = &self.service.fault else {
-            return behaviour;
+            return behavior;
         };
-        let is_here = match fault.place {
-            Place::Canary => release.is_canary,
-            Place::Control => !release.is_canary,
-            Place::Machine { is_canary } => release.is_canary == is_canary && machine == 0,
-            Place::Dependency { from_share } => at.share >= from_share,
+        let is_affected = match fault.location {
+            FaultLocation::Canary => release.is_canary,
+            FaultLocation::Control => !release.is_canary,
+            FaultLocation::Machine { is_canary } => release.is_canary == is_canary && machine == 0,
+            FaultLocation::Dependency { from_share } => at.share >= from_share,
         };
-        if is_here && is_active && fault.minutes.contains(&at.minute) {
+        if is_affected && is_active && fault.minutes.contains(&at.minute) {
             match fault.effect {
-                Effect::Errors { part, status: 404 } => behaviour.not_found = part,
-                Effect::Errors { part, .. } => behaviour.fails += (1.0 - behaviour.fails) * part,
-                Effect::Slowness(factor) => behaviour.slowness *= factor,
+                Effect::Errors {
+                    fraction,
+                    status: 404,
+                } => behavior.not_found = fraction,
+                Effect::Errors { fraction, .. } => {
+                    behavior.error_rate += (1.0 - behavior.error_rate) * fraction
+                }
+                Effect::Slowdown(factor) => behavior.slowdown *= factor,
             }
         }
-        behaviour
+        behavior
     }
 
     /// The calls that end in the next interval.
@@ -221,12 +220,12 @@ impl<'a> Traffic<'a> {
             return Vec::new();
         }
 
-        let behaviour = self.behaviour(release, machine, at, is_active);
-        let [heavy, others] = self.parts(release, at.share);
-        let served = (1.0 - behaviour.fails) * (1.0 - behaviour.not_found);
+        let behavior = self.behavior(release, machine, at, is_active);
+        let [heavy, others] = self.fractions(release, at.share);
+        let served = (1.0 - behavior.error_rate) * (1.0 - behavior.not_found);
         let ok = served * (1.0 - self.service.redirects);
         let slow = self.service.slow_requests;
-        let not_found = (1.0 - behaviour.fails) * behaviour.not_found;
+        let not_found = (1.0 - behavior.error_rate) * behavior.not_found;
         let statuses = [
             (Status::OK, ok * (1.0 - slow), MEDIAN_MS),
             (Status::OK, ok * slow, SLOW_MEDIAN_MS),
@@ -236,20 +235,20 @@ impl<'a> Traffic<'a> {
                 MEDIAN_MS,
             ),
             (Status::http(404), not_found, MEDIAN_MS),
-            (Status::http(500), behaviour.fails, MEDIAN_MS),
+            (Status::http(500), behavior.error_rate, MEDIAN_MS),
         ];
 
         let machine = &mut self.releases[side].machines[machine];
         let mut rows = Vec::new();
-        for (status, part, median_ms) in statuses {
-            let mut left = poisson(&mut self.random, expected * part);
+        for (status, fraction, median_ms) in statuses {
+            let mut left = poisson(&mut self.random, expected * fraction);
             let batch = left.div_ceil(DRAWS_MAX);
             while left > 0 {
-                let fails_cold = Some(machine.requests) < self.service.cold_failures;
+                let fails_cold = Some(machine.requests) < self.service.cold_start_failures;
                 let requests = if fails_cold { 1 } else { batch.min(left) };
                 let ms = median_ms
-                    * behaviour.slowness
-                    * machine.coldness(self.service)
+                    * behavior.slowdown
+                    * machine.cold_start_factor(self.service)
                     * (0.5 * normal(&mut self.random)).exp();
                 let is_heavy = self.random.random_bool(heavy / (heavy + others));
                 let set = if is_heavy {
@@ -289,7 +288,7 @@ impl<'a> Traffic<'a> {
         }
 
         for side in 0..2 {
-            let [heavy, others] = self.parts(&self.releases[side], at.share);
+            let [heavy, others] = self.fractions(&self.releases[side], at.share);
             let load = (heavy + others) * service.rate_at(at.minute) / service.requests_per_second;
             let release = &mut self.releases[side];
             let least = if release.is_canary {
@@ -370,18 +369,18 @@ impl Machine {
     }
 
     /// How many times as long its next call takes, because its caches are still empty.
-    fn coldness(&self, service: &Service) -> f64 {
-        match service.cold_failures {
+    fn cold_start_factor(&self, service: &Service) -> f64 {
+        match service.cold_start_failures {
             Some(_) => 1.0 + 4.0 * (-(self.requests as f64) / 5.0).exp(),
             None => 1.0,
         }
     }
 }
 
-impl Behaviour {
+impl Behavior {
     fn harm(&self) -> f64 {
-        let served = (1.0 - self.fails) * (1.0 - self.not_found);
-        1.0 - served + served * SLOW_HARM * f64::from(self.slowness >= 2.0)
+        let served = (1.0 - self.error_rate) * (1.0 - self.not_found);
+        1.0 - served + served * SLOW_HARM * f64::from(self.slowdown >= 2.0)
     }
 }
 

@@ -14,9 +14,12 @@ fn group(name: &str) -> GroupName {
     GroupName::parse(name).expect("a name")
 }
 
-fn recipient(host: u8, room: usize) -> Recipient {
+fn recipient(host: u8, bytes_available: usize) -> Recipient {
     let address = [127, 0, 0, host].into();
-    Recipient { address, room }
+    Recipient {
+        address,
+        bytes_available,
+    }
 }
 
 /// The weights of the SRV records for a client, by port.
@@ -32,7 +35,7 @@ fn weights(catalog: &Catalog, recipient: Recipient) -> BTreeMap<u16, u64> {
 fn srv_weights_are_share_times_capacity() {
     let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
     catalog.register("v2", "large", "127.0.0.1:5000", "z1", 300);
-    catalog.weigh(&[("v1", 8_000), ("v2", 2_000)]);
+    catalog.set_weights(&[("v1", 8_000), ("v2", 2_000)]);
     let weights = weights(&catalog, recipient(1, 512));
     assert_eq!(weights.len(), 4);
     for (weight, exact) in weights.values().zip([65_280, 65_280, 8_160, 24_480]) {
@@ -46,13 +49,13 @@ proptest! {
     fn each_srv_response_has_the_shares_of_the_groups(
         (v1, v2) in (1..150_u16, 1..150_u16),
         share in 1..10_000_u32,
-        room in 100..8_000_usize,
+        bytes_available in 100..8_000_usize,
         host: u8,
     ) {
         let mut catalog = Catalog::with(&[("v1", v1), ("v2", v2)]);
-        catalog.weigh(&[("v1", 10_000 - share), ("v2", share)]);
-        let weights = weights(&catalog, recipient(host, room));
-        prop_assert!(weights.len() <= (room / 40).min(srv::TARGETS_MAX));
+        catalog.set_weights(&[("v1", 10_000 - share), ("v2", share)]);
+        let weights = weights(&catalog, recipient(host, bytes_available));
+        prop_assert!(weights.len() <= (bytes_available / 40).min(srv::TARGETS_MAX));
         // As they are, and as HAProxy rounds them.
         for (step, tolerance) in [(1, 0.5), (256, 40.0)] {
             let sum = |first: u16| -> u64 {
@@ -83,7 +86,7 @@ fn clients_get_different_instances_and_keep_them_when_one_leaves() {
 #[test]
 fn groups_with_the_smallest_shares_are_left_out_if_not_all_fit() {
     let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
-    catalog.weigh(&[("v1", 4_000), ("v2", 100), ("v3", 5_900)]);
+    catalog.set_weights(&[("v1", 4_000), ("v2", 100), ("v3", 5_900)]);
     let weights = weights(&catalog, recipient(1, 80));
     assert!(weights.keys().eq(&[4_000, 4_002]), "{weights:?}");
 }
@@ -96,7 +99,7 @@ fn addresses_are_drawn_by_the_weights_of_groups() {
         let address = format!("127.0.0.{number}:80");
         catalog.register(group, &format!("i{number}"), &address, "z1", 100);
     }
-    catalog.weigh(&[("v1", 9_500), ("v2", 500)]);
+    catalog.set_weights(&[("v1", 9_500), ("v2", 500)]);
     let records = ServiceRecords::from_view(&catalog.view());
     let mut rng = SmallRng::seed_from_u64(1);
     let mut canary = 0;
@@ -104,9 +107,12 @@ fn addresses_are_drawn_by_the_weights_of_groups() {
         let drawn = records.addresses(None, Family::V4, &mut rng);
         assert_eq!(drawn.len(), ADDRESSES_MAX);
         let is_canary = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.octets()[3] > 10);
-        let of_canary = drawn.iter().filter(|ip| is_canary(ip)).count();
-        assert!(of_canary == 0 || of_canary == drawn.len(), "of one group");
-        canary += u32::from(of_canary > 0);
+        let canary_count = drawn.iter().filter(|ip| is_canary(ip)).count();
+        assert!(
+            canary_count == 0 || canary_count == drawn.len(),
+            "of one group"
+        );
+        canary += u32::from(canary_count > 0);
     }
     // Three standard deviations are 29.
     assert!((71..=129).contains(&canary), "{canary} of 2000");

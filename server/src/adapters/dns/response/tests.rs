@@ -8,9 +8,9 @@ use super::*;
 use crate::callers::views::fallback::testing::Catalog;
 
 /// Queries a registry that has `catalog` with the groups `v1.2` and `v2`.
-fn ask(name: &Name, wanted: RecordType) -> Response {
+fn query(name: &Name, record_type: RecordType) -> Response {
     let mut catalog = Catalog::with(&[("v1.2", 1), ("v2", 1)]);
-    catalog.weigh(&[("v1.2", 9_000), ("v2", 1_000)]);
+    catalog.set_weights(&[("v1.2", 9_000), ("v2", 1_000)]);
     let records = Arc::new(ServiceRecords::from_view(&catalog.view()));
     let find = |service: &ServiceName| {
         let known = *service == Catalog::name();
@@ -22,11 +22,11 @@ fn ask(name: &Name, wanted: RecordType) -> Response {
     };
     let recipient = Recipient {
         address: [127, 0, 0, 1].into(),
-        room: 512,
+        bytes_available: 512,
     };
     zone.answer(
         name,
-        wanted,
+        record_type,
         recipient,
         find,
         &mut SmallRng::seed_from_u64(1),
@@ -34,8 +34,8 @@ fn ask(name: &Name, wanted: RecordType) -> Response {
 }
 
 /// The response code, and the records of the answer or authority section.
-fn response_to(name: &str, wanted: RecordType) -> String {
-    let answer = ask(&Name::from_ascii(name).expect("a name"), wanted);
+fn response_to(name: &str, record_type: RecordType) -> String {
+    let answer = query(&Name::from_ascii(name).expect("a name"), record_type);
     let records = if answer.answers.is_empty() {
         &answer.authorities
     } else {
@@ -49,8 +49,8 @@ fn response_to(name: &str, wanted: RecordType) -> String {
     data.join("; ")
 }
 
-const NOTHING: &str = "NoError; SOA trimtab. trimtab. 7 3600 3600 3600 5";
-const UNKNOWN: &str = "NXDomain; SOA trimtab. trimtab. 7 3600 3600 3600 5";
+const NODATA: &str = "NoError; SOA trimtab. trimtab. 7 3600 3600 3600 5";
+const NXDOMAIN: &str = "NXDomain; SOA trimtab. trimtab. 7 3600 3600 3600 5";
 
 #[test]
 fn services_and_groups_have_addresses_and_targets() {
@@ -69,7 +69,7 @@ fn services_and_groups_have_addresses_and_targets() {
     let one = "NoError; SRV 0 65280 4001 ip-127-0-0-1.trimtab.";
     assert_eq!(response_to("v2.catalog.trimtab.", RecordType::SRV), one);
     let name = Name::from_ascii("catalog.trimtab.").expect("a name");
-    let glue = ask(&name, RecordType::SRV).additionals;
+    let glue = query(&name, RecordType::SRV).additionals;
     assert_eq!(glue.len(), 1, "one host");
     let target = response_to("ip-127-0-0-1.trimtab.", RecordType::A);
     assert_eq!(target, address);
@@ -77,7 +77,7 @@ fn services_and_groups_have_addresses_and_targets() {
 
 #[test]
 fn existing_name_without_such_a_record_is_not_nxdomain() {
-    for (name, wanted) in [
+    for (name, record_type) in [
         ("catalog.trimtab.", RecordType::AAAA),
         ("catalog.trimtab.", RecordType::TXT),
         // `v1.2.catalog` is below it.
@@ -87,12 +87,16 @@ fn existing_name_without_such_a_record_is_not_nxdomain() {
         ("ip-127-0-0-1.trimtab.", RecordType::AAAA),
         ("trimtab.", RecordType::AAAA),
     ] {
-        assert_eq!(response_to(name, wanted), NOTHING, "{name} {wanted}");
+        assert_eq!(
+            response_to(name, record_type),
+            NODATA,
+            "{name} {record_type}"
+        );
     }
     for name in ["cart", "v3.catalog", "1.catalog", "_grpclb._tcp.catalog"] {
         assert_eq!(
             response_to(&format!("{name}.trimtab."), RecordType::SRV),
-            UNKNOWN
+            NXDOMAIN
         );
     }
     assert_eq!(response_to("catalog.example.", RecordType::A), "Refused");
@@ -116,11 +120,11 @@ proptest! {
     #[test]
     fn any_name_gets_an_answer(
         labels in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..20), 0..9),
-        wanted in any::<u16>(),
+        record_type in any::<u16>(),
     ) {
         let labels = labels.iter().map(Vec::as_slice).chain([ZONE.as_bytes()]);
         if let Ok(name) = Name::from_labels(labels) {
-            let answer = ask(&name, RecordType::from(wanted));
+            let answer = query(&name, RecordType::from(record_type));
             prop_assert!(answer.answers.is_empty() != answer.authorities.is_empty());
         }
     }

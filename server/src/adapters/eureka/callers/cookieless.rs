@@ -2,7 +2,7 @@
 //!
 //! Many clients keep no cookies, so the requests of two processes on one host look alike. All such
 //! requests of one host and program therefore count as one caller. Its ack is the oldest list that
-//! it has fetched in the last [`IN_USE_FOR`], so one process does not confirm for another.
+//! it has fetched in the last [`LIST_LIFETIME`], so one process does not confirm for another.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -11,11 +11,11 @@ use super::fetch::{Ack, CallerId, Fetch, Scope};
 
 /// With Spring's defaults, a client fetches the next list after 30 seconds, and its balancer keeps
 /// the old one for 35 more.
-pub(super) const IN_USE_FOR: Duration = Duration::from_secs(70);
+pub(super) const LIST_LIFETIME: Duration = Duration::from_secs(70);
 
 /// Without a cookie, a client gets a delta with a wrong hash. If it compares hashes, it fetches the
 /// full list within this time.
-const FULL_FETCH_WITHIN: Duration = Duration::from_secs(5);
+const FULL_FETCH_WINDOW: Duration = Duration::from_secs(5);
 
 /// A client ignores the hashes if it has not fetched the full list after so many wrong deltas.
 const IGNORED_DELTAS_MIN: usize = 2;
@@ -33,7 +33,7 @@ struct Host {
     /// A random number. Each replica may serve other processes of the host, so their acks must stay
     /// apart.
     number: u64,
-    /// The requests of the last [`IN_USE_FOR`], the oldest first.
+    /// The requests of the last [`LIST_LIFETIME`], the oldest first.
     requests: VecDeque<Request>,
     confirmed: u64,
     ignores_hashes: bool,
@@ -61,7 +61,7 @@ impl Cookieless {
                 .iter()
                 .enumerate()
                 .rev()
-                .take_while(|(_, request)| now < request.at + FULL_FETCH_WITHIN)
+                .take_while(|(_, request)| now < request.at + FULL_FETCH_WINDOW)
                 .find(|(_, request)| request.awaits_full_fetch(now))
                 .map(|(index, _)| index);
             if let Some(index) = delta {
@@ -105,14 +105,14 @@ impl Cookieless {
     pub(super) fn expire(&mut self, now: Duration) {
         self.hosts.retain(|_, host| {
             host.requests
-                .retain(|request| now < request.at + IN_USE_FOR);
+                .retain(|request| now < request.at + LIST_LIFETIME);
             host.update(now);
             !host.requests.is_empty()
         });
         self.requests = self.hosts.values().map(|host| host.requests.len()).sum();
     }
 
-    /// Whether this replica has sent a list to the host within [`IN_USE_FOR`].
+    /// Whether this replica has sent a list to the host within [`LIST_LIFETIME`].
     pub(super) fn has_served(&self, name: &str) -> bool {
         self.hosts.get(name).is_some_and(|host| {
             host.requests
@@ -155,13 +155,13 @@ impl Host {
             .map(|request| request.fetch.sent.map_or(0, |sent| sent.revision));
         self.confirmed = revisions.min().unwrap_or_default();
 
-        let ignored = settled.filter(|request| request.fetch.is_wrong_delta());
+        let ignored = settled.filter(|request| request.fetch.is_mismatched_delta());
         self.ignores_hashes = ignored.count() >= IGNORED_DELTAS_MIN;
     }
 }
 
 impl Request {
     fn awaits_full_fetch(&self, now: Duration) -> bool {
-        self.fetch.scope == Scope::Delta && now < self.at + FULL_FETCH_WITHIN
+        self.fetch.scope == Scope::Delta && now < self.at + FULL_FETCH_WINDOW
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct Fetch {
     /// `None`: the response has no list.
     pub sent: Option<Version>,
     /// Whether the response is an error.
-    pub is_refused: bool,
+    pub is_rejected: bool,
 }
 
 /// What a client asks for.
@@ -62,11 +62,11 @@ impl Fetch {
 
     /// Whether the client may still have no list after this request.
     pub(crate) fn may_leave_no_list(&self) -> bool {
-        self.is_refused && !self.has_list()
+        self.is_rejected && !self.has_list()
     }
 
     /// Whether the response was the delta that should make the client fetch the full list.
-    pub(super) fn is_wrong_delta(&self) -> bool {
-        self.scope == Scope::Delta && self.sent.is_none() && !self.is_refused
+    pub(super) fn is_mismatched_delta(&self) -> bool {
+        self.scope == Scope::Delta && self.sent.is_none() && !self.is_rejected
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use trimtab_proto::latency::BOUNDS_US;
 
 use crate::adapters::xds::edge_config::EdgeConfig;
-use crate::callers::reports::hang_limits::WAITS_SECONDS;
+use crate::callers::reports::hang_limits::LIMITS_SECONDS;
 
 /// The name of the Lua filter.
 pub(in crate::adapters::xds) const FILTER: &str = "trimtab.requests";
@@ -142,8 +142,8 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
         json!({ "or_filter": { "filters": filters } })
     };
     // An interim response, such as 103 Early Hints, is no answer.
-    let answered = any_code(&[("GE", 200), ("EQ", 101)]);
-    let unanswered = any_code(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)]);
+    let has_response = any_code(&[("GE", 200), ("EQ", 101)]);
+    let no_response = any_code(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)]);
 
     let by_method = format!("{METHOD_AND_SET}|||{STATUS}|{TARGET}");
     let by_wait = |name, wait: &str| {
@@ -175,12 +175,15 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let long_requests = json!({ "counters": [stat("open", &format!("||||||{TARGET}"), None)] });
 
     let mut loggers = vec![
-        logger(&[&ended, &answered], requests),
-        logger(&[&ended, &names_instance(), &answered], instances),
-        logger(&[&ended, &has_metadata("method"), &answered], methods),
+        logger(&[&ended, &has_response], requests),
+        logger(&[&ended, &per_instance_filter(), &has_response], instances),
+        logger(&[&ended, &has_metadata("method"), &has_response], methods),
         logger(&[&ended, &has_metadata("sample")], samples),
         logger(&[&open], long_requests),
-        logger(&[&ended, &unanswered], by_wait("cancelled", &cancel_wait())),
+        logger(
+            &[&ended, &no_response],
+            by_wait("cancelled", &cancel_wait()),
+        ),
     ];
 
     if edge.namespace.is_some() {
@@ -196,17 +199,20 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
             stat("origin_micros", &by_origin, Some(&latency)),
         ] });
         let others = json!({ "counters": [stat("origin_others", &by_origin, None)] });
-        loggers.push(logger(&[&ended, &sampled, &answered], successes));
-        loggers.push(logger(&[&ended, &names_instance(), &answered], others));
+        loggers.push(logger(&[&ended, &sampled, &has_response], successes));
+        loggers.push(logger(
+            &[&ended, &per_instance_filter(), &has_response],
+            others,
+        ));
     }
 
-    for millis in WAITS_SECONDS.map(|seconds| seconds * 1_000) {
+    for millis in LIMITS_SECONDS.map(|seconds| seconds * 1_000) {
         // Open calls are flushed once per second, so a window of one second counts each call once.
         // The window starts 100 ms before the wait, because Envoy's timers can be a little early.
         let [window_start, window_end] = [("GE", millis - 100), ("LE", millis + 899)]
             .map(|(op, ms)| compare("duration_filter", op, ms));
         loggers.push(logger(
-            &[&open, &unanswered, &window_start, &window_end],
+            &[&open, &no_response, &window_start, &window_end],
             by_wait("waiting", &millis.to_string()),
         ));
     }
@@ -225,7 +231,7 @@ fn has_metadata(key: &str) -> Value {
 }
 
 /// The calls whose instance is reported: those with details, and those that may be no success.
-fn names_instance() -> Value {
+fn per_instance_filter() -> Value {
     let content_type = json!({
         "name": "content-type",
         "string_match": { "prefix": "application/grpc" },

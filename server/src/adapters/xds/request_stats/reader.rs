@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use trimtab_load::dependencies::Requests;
 use trimtab_load::load::Load;
-use trimtab_load::samples::Sampled;
+use trimtab_load::samples::SampleKey;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::latency::Latencies;
 use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
@@ -20,13 +20,13 @@ use crate::callers::reports::hang_limits::HangLimits;
 use crate::callers::views::encoded_view::Published;
 
 /// Envoy's response flags for a call that reached no instance.
-const NOT_REACHED: &[&str] = &["UF", "UH", "UO", "NC"];
+const UNREACHABLE_FLAGS: &[&str] = &["UF", "UH", "UO", "NC"];
 
 /// Envoy's response flags for a call that the instance ended early.
-const UPSTREAM_ENDED: &[&str] = &["UC", "UR", "UPE"];
+const UPSTREAM_RESET_FLAGS: &[&str] = &["UC", "UR", "UPE"];
 
 /// Envoy's response flags for a call that its caller ended early, or that was idle for too long.
-const DOWNSTREAM_ENDED: &[&str] = &["DC", "DR", "DPE", "SI"];
+const DOWNSTREAM_RESET_FLAGS: &[&str] = &["DC", "DR", "DPE", "SI"];
 
 /// The number of fields in the tag of a series, which are separated by `|`.
 const TAG_FIELDS: usize = 8;
@@ -71,7 +71,7 @@ pub(in crate::adapters::xds) fn read(
             if key.status.outcome() == Outcome::Success {
                 hangs
                     .waits(target.service())
-                    .add_answers(now, &target.group, &timed.latencies);
+                    .add_responses(now, &target.group, &timed.latencies);
             }
             count_requests(&mut report, &key, &target, timed);
         }
@@ -120,7 +120,7 @@ fn status(
         ("trimtab.cancelled", Some(wait)) if hangs.waits(service).is_unusual(wait) => {
             (wait < hangs.limit(service)).then_some(Status::TIMEOUT)
         }
-        ("trimtab.cancelled", _) => Some(Status::CANCELLED),
+        ("trimtab.cancelled", _) => Some(Status::CANCELED),
         _ => Some(key.status),
     }
 }
@@ -131,7 +131,7 @@ fn count_requests(report: &mut Report, key: &Key<'_>, target: &Target, timed: Lo
     let requests = timed.latencies.requests();
 
     if status == Status::NO_INSTANCE {
-        report.add_refused(target, requests);
+        report.add_dropped(target, requests);
     } else {
         let load = load(status, requests, status.is_overload());
         let is_success = status.outcome() == Outcome::Success;
@@ -266,17 +266,17 @@ impl Key<'_> {
     }
 
     /// Reads the result of `compare` in `response_features.lua`.
-    fn sampled(&self) -> Sampled {
+    fn sampled(&self) -> SampleKey {
         let mut parts = self.extra.split(',');
         let body = parts.next();
-        Sampled {
+        SampleKey {
             method: self.method.to_owned(),
             status: self.status,
             set: self.set,
             instance: names::instance(self.sub_zone),
             has_fields: body == Some("fields"),
             is_compressed: body == Some("compressed"),
-            lost: parts.map(str::to_owned).collect(),
+            missing_features: parts.map(str::to_owned).collect(),
         }
     }
 
@@ -306,11 +306,11 @@ fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     match status.outcome() {
         // Either side can close a WebSocket, so after the upgrade the flags show no failure.
         _ if code == 101 => status,
-        Outcome::Failure if has(NOT_REACHED) => Status::NO_INSTANCE,
+        Outcome::Failure if has(UNREACHABLE_FLAGS) => Status::NO_INSTANCE,
         _ if has(&["UT"]) => Status::TIMEOUT,
-        _ if is_unfinished && has(UPSTREAM_ENDED) => Status::BROKEN,
-        Outcome::Failure if has(UPSTREAM_ENDED) => Status::RESET,
-        _ if is_unfinished && has(DOWNSTREAM_ENDED) => Status::STREAM_CLOSED,
+        _ if is_unfinished && has(UPSTREAM_RESET_FLAGS) => Status::BROKEN,
+        Outcome::Failure if has(UPSTREAM_RESET_FLAGS) => Status::RESET,
+        _ if is_unfinished && has(DOWNSTREAM_RESET_FLAGS) => Status::STREAM_CLOSED,
         // Any visitor can send a gRPC request to a web page. That is no failure of the instance.
         _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,
         _ => status,

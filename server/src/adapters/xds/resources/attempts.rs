@@ -19,7 +19,7 @@ const ATTEMPTS_PER_PRIORITY: i32 = 2;
 const RETRIES: u32 = 5;
 
 /// How often a retry chooses again to avoid the instances of earlier attempts.
-const CHOICES_MAX: i64 = 5;
+const HOST_SELECTION_ATTEMPTS_MAX: i64 = 5;
 
 const PREVIOUS_HOSTS: &str =
     "type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate";
@@ -50,7 +50,7 @@ pub(super) fn retry_policy() -> RetryPolicy {
         per_try_timeout: None,
         retry_priority: Some(priorities),
         retry_host_predicate: vec![extension("hosts", PREVIOUS_HOSTS, Vec::new())],
-        host_selection_retry_max_attempts: CHOICES_MAX,
+        host_selection_retry_max_attempts: HOST_SELECTION_ATTEMPTS_MAX,
     }
 }
 

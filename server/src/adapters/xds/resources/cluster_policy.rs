@@ -17,7 +17,7 @@ use trimtab_proto::xds::v1::{
 };
 use trimtab_registry::policy::{Balancing, OutlierPolicy, RoutePolicy};
 
-use crate::adapters::xds::program::{EJECTED_PERCENT_MAX, Feature, Program};
+use crate::adapters::xds::user_agent::{EJECTED_PERCENT_MAX, Feature, UserAgent};
 
 /// How often clients end ejections. gRPC clients also count the failures of this time.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -69,21 +69,21 @@ impl ClusterPolicy {
 
     /// A cluster with only the fields of this policy. A client that lacks the balancer gets round
     /// robin.
-    pub(super) fn fields(self, program: Program) -> Cluster {
-        let ejects = program.has(Feature::OutlierDetection);
+    pub(super) fn fields(self, user_agent: UserAgent) -> Cluster {
+        let ejects = user_agent.supports(Feature::OutlierDetection);
         let mut cluster = Cluster {
-            outlier_detection: ejects.then(|| self.outlier_detection(program)),
+            outlier_detection: ejects.then(|| self.outlier_detection(user_agent)),
             ..Cluster::default()
         };
 
         match self.balancing {
-            Balancing::LeastLoaded if program.is_envoy() => {
+            Balancing::LeastLoaded if user_agent.is_envoy() => {
                 cluster.set_lb_policy(LbPolicy::LeastRequest);
             }
-            Balancing::LeastLoaded if program.has(Feature::LeastRequest) => {
+            Balancing::LeastLoaded if user_agent.supports(Feature::LeastRequest) => {
                 cluster.load_balancing_policy = Some(least_request_within_localities());
             }
-            Balancing::ConsistentHash if program.has(Feature::RingHash) => {
+            Balancing::ConsistentHash if user_agent.supports(Feature::RingHash) => {
                 cluster.set_lb_policy(LbPolicy::RingHash);
                 cluster.ring_hash_lb_config = Some(RingHashLbConfig {
                     maximum_ring_size: Some(RING_SIZE_MAX),
@@ -95,7 +95,7 @@ impl ClusterPolicy {
         cluster
     }
 
-    fn outlier_detection(self, program: Program) -> OutlierDetection {
+    fn outlier_detection(self, user_agent: UserAgent) -> OutlierDetection {
         // Only Envoy enforces this: it ejects all instances that it cannot connect to. Ejection by
         // success rate stays off, because it ejects for a single error if the others have none.
         let unreachable = OutlierDetection {
@@ -122,7 +122,7 @@ impl ClusterPolicy {
             ..unreachable
         };
 
-        if program.is_envoy() {
+        if user_agent.is_envoy() {
             OutlierDetection {
                 consecutive_5xx: failures,
                 enforcing_consecutive_5xx: Some(100),
@@ -183,7 +183,7 @@ mod tests {
                 balancing,
                 ..RoutePolicy::default()
             };
-            let fields = |policy: ClusterPolicy| policy.fields(Program::from_kind("other 9.9"));
+            let fields = |policy: ClusterPolicy| policy.fields(UserAgent::from_kind("other 9.9"));
             let plain = fields(ClusterPolicy::default());
             assert_eq!(fields(ClusterPolicy::new(&policy, 3)), plain);
             assert_eq!((plain.lb_policy, plain.load_balancing_policy), (0, None));
@@ -192,13 +192,16 @@ mod tests {
 
     #[test]
     fn client_never_ejects_all_instances_of_a_group() {
-        for (asked, instances) in (1..=100).flat_map(|asked| (2..50).map(move |own| (asked, own))) {
+        for (requested, instances) in
+            (1..=100).flat_map(|requested| (2..50).map(move |count| (requested, count)))
+        {
             let mut policy = RoutePolicy::default();
-            policy.outliers.max_ejected_percent = EjectedPercent::new("", asked).expect("valid");
+            policy.outliers.max_ejected_percent =
+                EjectedPercent::new("", requested).expect("valid");
             let all = instances + ClusterPolicy::new(&policy, instances).fallbacks_max(instances);
             // gRPC clients round up, Envoy rounds down.
             let ejected = (all * percent(policy.outliers) as usize).div_ceil(100);
-            assert!(ejected < instances, "{asked}% of {instances}");
+            assert!(ejected < instances, "{requested}% of {instances}");
         }
     }
 }

@@ -10,10 +10,10 @@ use trimtab_proto::xds::v1::{
     EdsClusterConfig, Nothing, Percent, Thresholds,
 };
 
-use super::{ClusterPolicy, Resource, http_options, same_stream};
+use super::{ClusterPolicy, Resource, ads_config_source, http_options};
 use crate::adapters::xds::names::{self, Type};
-use crate::adapters::xds::program::Program;
 use crate::adapters::xds::upstream_tls::{self, CertificateSource};
+use crate::adapters::xds::user_agent::UserAgent;
 
 const PROTOCOL_OPTIONS: &str =
     "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
@@ -37,7 +37,7 @@ const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(1);
 pub fn cluster(
     name: &str,
     policy: ClusterPolicy,
-    program: Program,
+    user_agent: UserAgent,
     certificates: Option<&CertificateSource>,
 ) -> Resource {
     let identity = names::tls_identity(name);
@@ -66,7 +66,7 @@ pub fn cluster(
             eds_cluster_config: Some(EdsClusterConfig {
                 eds_config: Some(ConfigSource {
                     initial_fetch_timeout: ENDPOINTS_TIMEOUT.try_into().ok(),
-                    ..same_stream()
+                    ..ads_config_source()
                 }),
             }),
             connect_timeout: prost_types::Duration::try_from(CONNECT_TIMEOUT).ok(),
@@ -87,7 +87,7 @@ pub fn cluster(
                 config_source_specifier: Some(ConfigSourceSpecifier::Self_(Nothing {})),
                 ..ConfigSource::default()
             }),
-            ..policy.fields(program)
+            ..policy.fields(user_agent)
         },
     )
 }

@@ -52,12 +52,12 @@ pub enum Weighting {
 pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>], weighting: Weighting) -> Resource {
     // gRPC rejects duplicate addresses and gaps between priorities. So each address is used once,
     // and a tier that is left empty gets no priority.
-    let mut known = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     let mut endpoints = Vec::new();
     let mut priority = 0;
     for tier in tiers {
         let mut localities: BTreeMap<LocalityKey<'_>, Vec<&Member<'_>>> = BTreeMap::new();
-        for member in tier.iter().filter(|member| known.insert(member.address)) {
+        for member in tier.iter().filter(|member| seen.insert(member.address)) {
             let key = LocalityKey::new(member, weighting);
             localities.entry(key).or_default().push(member);
         }

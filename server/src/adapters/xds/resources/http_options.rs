@@ -17,9 +17,9 @@ const HEADERS_MAX: u32 = 1_000;
 
 /// WebSockets, event streams and long polls can be quiet for long. The limit frees the calls of
 /// peers that have vanished.
-const QUIET_REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Without these two, a slow caller could hold memory for [`QUIET_REQUEST_TIMEOUT`].
+/// Without these two, a slow caller could hold memory for [`STREAM_IDLE_TIMEOUT`].
 const REQUEST_HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
@@ -54,7 +54,7 @@ pub(super) fn downstream() -> Value {
         "proxy_100_continue": true,
         "server_header_transformation": "PASS_THROUGH",
         "use_remote_address": true,
-        "stream_idle_timeout": seconds(QUIET_REQUEST_TIMEOUT),
+        "stream_idle_timeout": seconds(STREAM_IDLE_TIMEOUT),
         "request_headers_timeout": seconds(REQUEST_HEADERS_TIMEOUT),
         "stream_flush_timeout": seconds(FLUSH_TIMEOUT),
     })

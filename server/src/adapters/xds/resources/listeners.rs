@@ -10,7 +10,7 @@ use trimtab_proto::xds::v1::{
     ApiListener, Filter, FilterChain, HttpConnectionManager, Listener, Rds, TypedStruct,
 };
 
-use super::{Resource, address, http_options, matchers, same_stream, sticky};
+use super::{Resource, address, ads_config_source, http_options, matchers, sticky};
 use crate::adapters::xds::edge_config::EdgeConfig;
 use crate::adapters::xds::names::{EDGE_ROUTE, Type};
 use crate::adapters::xds::request_stats::config::{self as request_stats, extension};
@@ -84,14 +84,14 @@ fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource 
 /// Marks each request before Envoy chooses its route, so that the internal hosts can refuse it.
 fn ingress_manager(edge: &EdgeConfig) -> Value {
     let mut manager = edge_manager(edge);
-    let mark = json!({ "append": {
+    let marker = json!({ "append": {
         "header": { "key": matchers::INGRESS_HEADER, "value": "true" },
         "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
     } });
     manager["early_header_mutation_extensions"] = json!([extension(
         "envoy.http.early_header_mutation.header_mutation",
         "http.early_header_mutation.header_mutation.v3.HeaderMutation",
-        json!({ "mutations": [mark] }),
+        json!({ "mutations": [marker] }),
     )]);
     manager
 }
@@ -151,7 +151,7 @@ fn connection_manager(route: &str) -> prost_types::Any {
         http_filters: vec![router],
         stat_prefix: route.to_owned(),
         rds: Some(Rds {
-            config_source: Some(same_stream()),
+            config_source: Some(ads_config_source()),
             route_config_name: route.to_owned(),
         }),
     };

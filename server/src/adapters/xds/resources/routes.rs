@@ -40,7 +40,7 @@ pub struct Host<'a> {
 /// some reject a route that detects loops.
 pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
     let route = match edge {
-        Some(edge) => for_envoy(host.service, only_service(host, edge), edge),
+        Some(edge) => for_envoy(host.service, single_service_hosts(host, edge), edge),
         None => RouteConfiguration {
             name: host.service.to_owned(),
             virtual_hosts: vec![VirtualHost {
@@ -57,7 +57,7 @@ pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
 pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
     let virtual_hosts = match (hosts, &edge.namespace) {
         (_, Some(from)) => gateway::virtual_hosts(hosts, &from.namespace, edge),
-        ([host], None) if edge.services.len() == 1 => only_service(*host, edge),
+        ([host], None) if edge.services.len() == 1 => single_service_hosts(*host, edge),
         _ => {
             let services = hosts.iter().map(|host| public_host(*host, edge));
             let groups = hosts.iter().flat_map(|host| group_hosts(*host, edge));
@@ -69,7 +69,7 @@ pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
 
 /// A service takes requests for any host, except for the names of groups and of other services.
 /// Otherwise a test of one release could pass on another.
-fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
+fn single_service_hosts(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
     let mut service = public_host(host, edge);
     service.domains.push("*".to_owned());
     // The host itself can be a `GROUP.SERVICE`, so only its last label names the service.
@@ -174,13 +174,13 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         ..StringMatcher::default()
     });
     let has_looped = matchers::header(HOP_HEADER, has_looped);
-    let end_of_loop = direct_response(has_looped, StatusCode::LOOP_DETECTED, "too many proxies\n");
+    let loop_breaker = direct_response(has_looped, StatusCode::LOOP_DETECTED, "too many proxies\n");
 
     // Envoy rejects duplicate domains, which the services `v2.a` and `a` could cause.
-    let mut known = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for host in &mut hosts {
-        host.domains.retain(|domain| known.insert(domain.clone()));
-        host.routes.insert(0, end_of_loop.clone());
+        host.domains.retain(|domain| seen.insert(domain.clone()));
+        host.routes.insert(0, loop_breaker.clone());
     }
     hosts.retain(|host| !host.domains.is_empty());
 

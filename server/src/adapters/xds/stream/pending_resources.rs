@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use trimtab_registry::name::ServiceName;
 
 use super::Stream;
-use crate::adapters::xds::names::{self, Chosen, EDGE_ROUTE, Type};
+use crate::adapters::xds::names::{self, EDGE_ROUTE, RoutedBy, Type};
 use crate::adapters::xds::resources::{self, Host, Resource};
 use crate::adapters::xds::subscription::{Content, SentVersion};
 
@@ -14,11 +14,11 @@ impl Stream {
         let subscription = self.subscription(Type::Cluster);
         let client = self.client.as_ref();
         let certificates = client.and_then(|client| client.certificates.as_ref());
-        let program = client.map(|client| client.program).unwrap_or_default();
+        let user_agent = client.map(|client| client.user_agent).unwrap_or_default();
         let cluster = |name: &str| {
             let state = names::group(name).and_then(|(service, _)| self.services.get(&service));
             let policy = state.map(|state| state.policy(name)).unwrap_or_default();
-            resources::cluster(name, policy, program, certificates)
+            resources::cluster(name, policy, user_agent, certificates)
         };
 
         let mut contents = BTreeMap::new();
@@ -39,7 +39,7 @@ impl Stream {
                 // Envoy gets a cluster for calls by name when a route needs it. It keeps the
                 // cluster after that, because it reports no calls in flight of a removed one.
                 let is_needed = |name: &&String| {
-                    names::chosen(name) == Chosen::ByWeight
+                    names::routed_by(name) == RoutedBy::Weight
                         || state
                             .snapshot
                             .as_ref()
@@ -60,11 +60,11 @@ impl Stream {
         self.subscription(Type::Endpoints)
             .names
             .iter()
-            .map(|name| (name.clone(), self.endpoints_of(name)))
+            .map(|name| (name.clone(), self.cluster_endpoints(name)))
             .collect()
     }
 
-    fn endpoints_of(&self, name: &str) -> Content {
+    fn cluster_endpoints(&self, name: &str) -> Content {
         let Some((service, _)) = names::group(name) else {
             return Content::Unknown;
         };

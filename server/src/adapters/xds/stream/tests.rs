@@ -45,10 +45,10 @@ fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
 fn publish(caller: &mut Caller, now: Duration, catalog: &Catalog) {
     let services = BTreeSet::from([Catalog::name()]);
     caller.stream.set_registered(services).expect("few");
-    let newest = Arc::new(snapshot(catalog));
+    let latest = Arc::new(snapshot(catalog));
     caller
         .stream
-        .update_service(now, &Catalog::name(), Some(newest));
+        .update_service(now, &Catalog::name(), Some(latest));
 }
 
 /// A client that has received everything about a catalog.
@@ -77,7 +77,7 @@ fn change_of_a_cluster_is_confirmed_after_the_cluster_and_its_endpoints() {
         policy.outliers.disabled = true;
         catalog.set_policy(policy);
         publish(&mut caller, START, &catalog);
-        while caller.answer(START) {}
+        while caller.respond(START) {}
         assert_eq!(caller.acked_revision, before, "{client_kind:?}");
         caller.settle(START);
         assert_eq!(caller.acked_revision, catalog.view().revision.0);
@@ -92,12 +92,12 @@ fn stream_keeps_no_old_snapshot_in_memory() {
         let mut caller = synced_client(client_kind, &catalog);
         let mut old = Vec::new();
         for (v1, v2) in [(9_000, 1_000), (8_000, 2_000), (7_000, 3_000)] {
-            catalog.weigh(&[("v1", v1), ("v2", v2)]);
-            let newest = Arc::new(snapshot(&catalog));
-            old.push(Arc::downgrade(&newest));
-            (caller.stream).update_service(START, &Catalog::name(), Some(newest));
+            catalog.set_weights(&[("v1", v1), ("v2", v2)]);
+            let latest = Arc::new(snapshot(&catalog));
+            old.push(Arc::downgrade(&latest));
+            (caller.stream).update_service(START, &Catalog::name(), Some(latest));
             // The client acknowledges nothing.
-            while caller.answer(START) {}
+            while caller.respond(START) {}
         }
         let kept: Vec<bool> = old
             .iter()
@@ -112,7 +112,7 @@ fn grpc_and_envoy_clients_acknowledge_the_final_weights() {
     let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
     for client_kind in CLIENT_KINDS {
         let mut caller = synced_client(client_kind, &catalog);
-        catalog.weigh(&[("v1", 9_500), ("v2", 500)]);
+        catalog.set_weights(&[("v1", 9_500), ("v2", 500)]);
         publish(&mut caller, START, &catalog);
         caller.settle(START);
         assert_eq!(
@@ -124,7 +124,7 @@ fn grpc_and_envoy_clients_acknowledge_the_final_weights() {
             catalog.view().revision.0,
             "{client_kind:?}"
         );
-        catalog.weigh(&[("v1", 10_000)]);
+        catalog.set_weights(&[("v1", 10_000)]);
     }
 }
 
@@ -133,10 +133,10 @@ fn envoy_keeps_its_route_until_it_has_the_new_cluster() {
     let mut catalog = Catalog::with(&[("v1", 1)]);
     let mut caller = synced_client(ClientKind::Envoy, &catalog);
     catalog.register("v2", "v2-0", "127.0.0.1:4001", "z1", 100);
-    catalog.weigh(&[("v2", 10_000)]);
+    catalog.set_weights(&[("v2", 10_000)]);
     publish(&mut caller, START, &catalog);
     let mut last = weights(&caller).len();
-    while caller.answer(START) {
+    while caller.respond(START) {
         caller.receive();
         last = weights(&caller).len();
         assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
@@ -150,15 +150,15 @@ fn envoy_keeps_its_route_until_it_has_the_new_cluster() {
 fn rejected_resource_is_reported_and_not_sent_again() {
     let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
     let first = [("v1", 9_000), ("v2", 1_000)];
-    catalog.weigh(&first);
+    catalog.set_weights(&first);
     for client_kind in CLIENT_KINDS {
         let mut caller = synced_client(client_kind, &catalog);
         let before = caller.acked_revision;
-        catalog.weigh(&[("v1", 5_000), ("v2", 5_000)]);
+        catalog.set_weights(&[("v1", 5_000), ("v2", 5_000)]);
         publish(&mut caller, START, &catalog);
-        assert!(caller.answer(START));
-        let refused = caller.refuse("no such policy");
-        assert_eq!(refused.type_url, Type::Route.url());
+        assert!(caller.respond(START));
+        let rejected = caller.nack("no such policy");
+        assert_eq!(rejected.type_url, Type::Route.url());
         caller.settle(START);
         assert_eq!(caller.rejections, ["no such policy"]);
         assert_eq!(
@@ -166,7 +166,7 @@ fn rejected_resource_is_reported_and_not_sent_again() {
             [("catalog/v1", 9_000), ("catalog/v2", 1_000)]
         );
         assert_eq!(caller.acked_revision, before);
-        catalog.weigh(&first);
+        catalog.set_weights(&first);
         publish(&mut caller, START, &catalog);
         caller.settle(START);
         assert_eq!(caller.acked_revision, catalog.view().revision.0);
@@ -252,10 +252,10 @@ fn instance_whose_address_was_reused_is_dropped_at_once() {
 fn draining_instance_is_kept_until_waiting_calls_are_sent() {
     let left_when = |sent_at: Option<Duration>| {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
-        catalog.weigh(&[("v1", 10_000)]);
+        catalog.set_weights(&[("v1", 10_000)]);
         let mut caller = synced_client(ClientKind::Grpc, &catalog);
         caller.wait_for(&["catalog/v1"]);
-        catalog.weigh(&[("v2", 10_000)]);
+        catalog.set_weights(&[("v2", 10_000)]);
         publish(&mut caller, START, &catalog);
         caller.settle(START);
         // New calls use the new route in any case.
@@ -302,31 +302,31 @@ fn unknown_service_is_reported_and_sent_once_registered() {
 
 #[test]
 fn client_with_view_keeps_it_while_registry_is_new() {
-    let new_until = Duration::from_secs(10);
+    let warmup_until = Duration::from_secs(10);
     let before = Catalog::with(&[("v1", 2), ("v2", 1)]);
     let after = Catalog::with(&[("v2", 1)]);
     for client_kind in CLIENT_KINDS {
         let mut caller = synced_client(client_kind, &before);
-        caller.reconnect(Stream::new(new_until));
+        caller.reconnect(Stream::new(warmup_until));
         while caller.send(START) {}
         publish(&mut caller, START, &after);
         caller.settle(START);
         assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
-        assert_eq!(caller.stream.due(START), Some(new_until));
-        caller.settle(new_until);
+        assert_eq!(caller.stream.due(START), Some(warmup_until));
+        caller.settle(warmup_until);
         assert_eq!(
             weights(&caller),
             [("catalog/v2", 10_000)],
             "{client_kind:?}"
         );
 
-        let mut newcomer = Caller::new(client_kind);
-        newcomer.stream = Stream::new(new_until);
-        while newcomer.send(START) {}
-        publish(&mut newcomer, START, &after);
-        newcomer.settle(START);
+        let mut new_caller = Caller::new(client_kind);
+        new_caller.stream = Stream::new(warmup_until);
+        while new_caller.send(START) {}
+        publish(&mut new_caller, START, &after);
+        new_caller.settle(START);
         assert_eq!(
-            weights(&newcomer),
+            weights(&new_caller),
             [("catalog/v2", 10_000)],
             "{client_kind:?}"
         );
@@ -341,7 +341,7 @@ enum Step {
     Deregister(usize),
     Drain(usize),
     Send,
-    Answer,
+    Respond,
     Receive,
 }
 
@@ -352,7 +352,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (0..8_usize).prop_map(Step::Deregister),
         1 => (0..8_usize).prop_map(Step::Drain),
         4 => Just(Step::Send),
-        4 => Just(Step::Answer),
+        4 => Just(Step::Respond),
         4 => Just(Step::Receive),
     ];
     vec(step, 1..200)
@@ -395,10 +395,10 @@ impl Scenario {
                 let group = |at: usize| view.groups[at % view.groups.len()].0.to_string();
                 let (one, other) = (group(*one), group(*other));
                 if one == other {
-                    self.catalog.weigh(&[(&one, 10_000)])
+                    self.catalog.set_weights(&[(&one, 10_000)])
                 } else {
                     let weights = [(one.as_str(), *weight), (&other, 10_000 - weight)];
-                    self.catalog.weigh(&weights);
+                    self.catalog.set_weights(&weights);
                 }
             }
             Step::Register(group) => self.register(*group),
@@ -426,11 +426,11 @@ proptest! {
         let mut scenario = Scenario::new();
         let mut caller = synced_client(client_kind, &scenario.catalog);
         prop_assert!(!caller.route.is_empty());
-        let mut is_whole = true;
+        let mut is_first_stream = true;
         for (at, step) in steps.iter().enumerate() {
             // Only the previous stream knows the earlier clusters.
-            if is_whole && at >= breaks_at && snapshot(&scenario.catalog).is_callable {
-                is_whole = false;
+            if is_first_stream && at >= breaks_at && snapshot(&scenario.catalog).is_callable {
+                is_first_stream = false;
                 caller.reconnect(Stream::default());
                 while caller.send(START) {}
                 publish(&mut caller, START, &scenario.catalog);
@@ -440,41 +440,41 @@ proptest! {
             }
             match step {
                 Step::Send => caller.send(START),
-                Step::Answer => caller.answer(START),
+                Step::Respond => caller.respond(START),
                 Step::Receive => caller.receive(),
                 _ => false,
             };
             prop_assert!(caller.can_call(), "{:?} {:?}", caller.route, caller.clusters);
-            prop_assert!(!(is_whole && caller.has_failed_requests));
+            prop_assert!(!(is_first_stream && caller.has_failed_requests));
         }
         caller.settle(START);
         prop_assert!(caller.can_call());
-        let newest = snapshot(&scenario.catalog);
-        if newest.is_callable {
+        let latest = snapshot(&scenario.catalog);
+        if latest.is_callable {
             let last_sent: Vec<(String, u32)> = caller.route.clone().into_iter().collect();
-            prop_assert_eq!(last_sent, newest.routing.weights.clone());
-            prop_assert_eq!(caller.acked_revision, newest.revision);
+            prop_assert_eq!(last_sent, latest.routing.weights.clone());
+            prop_assert_eq!(caller.acked_revision, latest.revision);
         }
     }
 
     #[test]
     fn random_requests_are_answered_or_refused(
-        requests in vec((request(), damage()), 0..60),
-        looks in any::<u64>(),
+        requests in vec((request(), corruption()), 0..60),
+        update_mask in any::<u64>(),
     ) {
         let catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
-        let newest = Arc::new(snapshot(&catalog));
+        let latest = Arc::new(snapshot(&catalog));
         let mut stream = Stream::default();
-        for (at, (request, damage)) in requests.into_iter().enumerate() {
+        for (at, (request, corruption)) in requests.into_iter().enumerate() {
             let now = Duration::from_secs(at as u64);
-            let Some(request) = damaged(&request, &damage) else {
+            let Some(request) = corrupt(&request, &corruption) else {
                 break;
             };
             if stream.handle_request(now, request).is_err() {
                 break;
             }
-            if looks >> (at % 64) & 1 == 1 {
-                stream.update_service(now, &Catalog::name(), Some(Arc::clone(&newest)));
+            if update_mask >> (at % 64) & 1 == 1 {
+                stream.update_service(now, &Catalog::name(), Some(Arc::clone(&latest)));
             }
             // At most one response per type is unacknowledged.
             for _ in Type::ALL {
@@ -486,14 +486,14 @@ proptest! {
 }
 
 /// Random changes to the bytes of a request.
-fn damage() -> impl Strategy<Value = Vec<(Index, u8)>> {
+fn corruption() -> impl Strategy<Value = Vec<(Index, u8)>> {
     prop_oneof![3 => Just(Vec::new()), 1 => vec(any::<(Index, u8)>(), 1..4)]
 }
 
 /// The damaged request, if it can be decoded.
-fn damaged(request: &DiscoveryRequest, damage: &[(Index, u8)]) -> Option<DiscoveryRequest> {
+fn corrupt(request: &DiscoveryRequest, corruption: &[(Index, u8)]) -> Option<DiscoveryRequest> {
     let mut bytes = request.encode_to_vec();
-    for (at, byte) in damage {
+    for (at, byte) in corruption {
         let at = at.index(bytes.len());
         bytes[at] = *byte;
     }

@@ -9,22 +9,22 @@ use trimtab_proto::v1::sync_request::Request;
 use trimtab_proto::v1::sync_response::Response;
 use trimtab_proto::v1::{KnownService, SyncOpen, SyncRequest, SyncResponse, SyncState};
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::printable::{chosen_name, shortened};
+use trimtab_registry::printable::{sanitize_client_name, shortened};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::source::SourceName;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::instances::sources::StreamKey;
-use crate::instances::sources::writer::{SourceWriter, ended};
+use crate::instances::sources::writer::{SourceWriter, close_status};
 
 const PROBLEM_BYTES_MAX: usize = 512;
 
 /// What a source must know about a service.
 #[derive(PartialEq)]
-struct Known {
+struct SentState {
     route_revision: Revision,
     /// The namespaces of this source in which the service is allowed.
     namespaces: Vec<String>,
@@ -33,40 +33,40 @@ struct Known {
 }
 
 pub(super) struct Session {
-    parts: Parts,
+    components: Components,
     client: Arc<ClientConnection>,
     requests: Streaming<SyncRequest>,
     /// `None` before `open`.
     key: Option<StreamKey>,
     responses: VecDeque<Response>,
     /// What was sent last about each service.
-    known: BTreeMap<ServiceName, Known>,
+    known: BTreeMap<ServiceName, SentState>,
     /// The revision of the registry at which `known` was compared.
-    known_at: Revision,
+    known_revision: Revision,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
         if let Some(key) = &self.key {
-            self.parts.instances.sources.close(key);
+            self.components.instances.sources.close(key);
         }
     }
 }
 
 impl Session {
     pub(super) fn new(
-        parts: Parts,
+        components: Components,
         client: Arc<ClientConnection>,
         requests: Streaming<SyncRequest>,
     ) -> Session {
         Session {
-            parts,
+            components,
             client,
             requests,
             key: None,
             responses: VecDeque::new(),
             known: BTreeMap::new(),
-            known_at: Revision::default(),
+            known_revision: Revision::default(),
         }
     }
 
@@ -74,10 +74,10 @@ impl Session {
     pub(super) async fn next(&mut self) -> Result<Option<SyncResponse>, Status> {
         while self.responses.is_empty() {
             let request = tokio::select! {
-                () = self.parts.cluster.stop.cancelled() => {
+                () = self.components.cluster.stop.cancelled() => {
                     return Err(Status::unavailable("this replica stops; use another one"));
                 }
-                () = self.client.leaving.cancelled() => {
+                () = self.client.shutdown.cancelled() => {
                     return Err(Status::unavailable("connect again, with the newest certificate"));
                 }
                 request = self.requests.message() => request?,
@@ -85,7 +85,7 @@ impl Session {
             let Some(request) = request else {
                 return Ok(None);
             };
-            self.parts.cluster.require_serving()?;
+            self.components.cluster.require_serving()?;
             self.handle(request.request).await?;
         }
         let response = self.responses.pop_front();
@@ -100,10 +100,10 @@ impl Session {
         };
 
         let writer = SourceWriter {
-            cluster: Arc::clone(&self.parts.cluster),
-            instances: Arc::clone(&self.parts.instances),
+            cluster: Arc::clone(&self.components.cluster),
+            instances: Arc::clone(&self.components.instances),
             key: key.clone(),
-            identity: self.client.proven()?,
+            identity: self.client.authenticated_identity()?,
         };
 
         let response = match request {
@@ -111,7 +111,7 @@ impl Session {
                 let namespaces = heartbeat.namespaces.iter().filter_map(|(name, problem)| {
                     Some((name.parse().ok()?, shortened(problem, PROBLEM_BYTES_MAX)))
                 });
-                self.parts.instances.sources.set_namespaces(
+                self.components.instances.sources.set_namespaces(
                     Instant::now(),
                     &key,
                     namespaces.collect(),
@@ -119,12 +119,12 @@ impl Session {
 
                 let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
                 let active = self
-                    .parts
+                    .components
                     .instances
                     .sources
                     .heartbeat(Instant::now(), &key, problem)
-                    .map_err(|reason| ended(&self.parts.cluster, reason))?;
-                self.add_known(&key.source);
+                    .map_err(|reason| close_status(&self.components.cluster, reason))?;
+                self.send_known_services(&key.source);
                 self.state(active)
             }
             Some(Request::Instances(set)) => Response::Result(writer.write(set).await?),
@@ -148,36 +148,36 @@ impl Session {
         self.client.require_source(source.as_str())?;
         self.client.add_use(|| format!("source {source}"));
 
-        let process = match chosen_name(&open.process) {
+        let process = match sanitize_client_name(&open.process) {
             name if name.is_empty() => self.client.address.to_string(),
             name => name,
         };
         let key = self
-            .parts
+            .components
             .instances
             .sources
             .open(Instant::now(), source, process)
-            .map_err(|reason| ended(&self.parts.cluster, reason))?;
+            .map_err(|reason| close_status(&self.components.cluster, reason))?;
 
-        self.add_known(&key.source);
+        self.send_known_services(&key.source);
         self.key = Some(key);
         Ok(())
     }
 
     fn state(&self, active: bool) -> Response {
-        let cluster_id = self.parts.cluster.raft.cluster_id();
+        let cluster_id = self.components.cluster.raft.cluster_id();
         Response::State(SyncState { active, cluster_id })
     }
 
     /// Adds a response for each service whose [`KnownService`] has changed. This includes the
     /// services of other sources. Otherwise a refused Pod could claim one after a loss of data.
-    fn add_known(&mut self, source: &SourceName) {
-        let registry = self.parts.cluster.raft.registry();
+    fn send_known_services(&mut self, source: &SourceName) {
+        let registry = self.components.cluster.raft.registry();
         let revision = registry.applied().revision();
-        if self.known_at == revision {
+        if self.known_revision == revision {
             return;
         }
-        self.known_at = revision;
+        self.known_revision = revision;
 
         let mut before = std::mem::take(&mut self.known);
         for service in registry.services() {
@@ -186,7 +186,7 @@ impl Session {
                 .iter()
                 .filter(|from| from.source == *source);
             let retiring = service.groups().filter(|group| group.retiring);
-            let known = Known {
+            let known = SentState {
                 route_revision: service.route_revision(),
                 namespaces: allowed.map(|from| from.namespace.to_string()).collect(),
                 retiring_groups: retiring.map(|group| group.name.to_string()).collect(),
@@ -195,7 +195,7 @@ impl Session {
             if before.remove(service.name()).as_ref() != Some(&known)
                 && let Some(view) = service.view()
             {
-                let cluster = self.parts.cluster.raft.cluster_id();
+                let cluster = self.components.cluster.raft.cluster_id();
                 self.responses.push_back(Response::Known(KnownService {
                     route: Some(convert::known_route(cluster, &view)),
                     namespaces: known.namespaces.clone(),

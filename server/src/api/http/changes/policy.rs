@@ -45,7 +45,7 @@ struct Outliers {
 
 impl Policy {
     /// `current`, with the settings that are set here.
-    pub(super) fn over(&self, current: RoutePolicy) -> RoutePolicy {
+    pub(super) fn apply_to(&self, current: RoutePolicy) -> RoutePolicy {
         let new = &self.outliers;
         let old = current.outliers.unwrap_or_default();
         RoutePolicy {

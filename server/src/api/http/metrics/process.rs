@@ -6,13 +6,13 @@ use std::time::{Duration, SystemTime};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::net::admission::memory_overload::size_in;
+use crate::net::admission::memory_overload::read_size;
 
 pub(super) fn register(registry: &mut Registry, uptime: Duration) {
     let registry = registry.sub_registry_with_prefix("process");
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let started = now.saturating_sub(uptime).as_secs_f64().round();
-    let resident = size_in("/proc/self/status".as_ref(), "VmRSS:");
+    let resident = read_size("/proc/self/status".as_ref(), "VmRSS:");
     // Linux 6.2 and later have the number here. To list 100,000 files would take too long.
     let open = fs::metadata("/proc/self/fd")
         .ok()

@@ -9,18 +9,18 @@ use prometheus_client::registry::Registry;
 use trimtab_proto::v1::{Alarm, ReplicaRole, ReplicaStatus};
 
 use crate::api::http::metrics::{Metrics, label};
-use crate::monitor::cluster_status::{alarms_of, own_status};
+use crate::monitor::cluster_status::{collect_alarms, local_status};
 
 type Label = [(&'static str, &'static str); 1];
 
 pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
-    let parts = &metrics.parts;
-    let status = own_status(&parts.monitor).await;
+    let components = &metrics.components;
+    let status = local_status(&components.monitor).await;
     register_status(registry, &status);
     register_clients(registry, metrics);
 
-    let mut alarms = alarms_of(&parts.monitor, std::slice::from_ref(&status));
-    if let Some(cluster_status) = parts.monitor.last_status() {
+    let mut alarms = collect_alarms(&components.monitor, std::slice::from_ref(&status));
+    if let Some(cluster_status) = components.monitor.last_status() {
         let is_new = |alarm: &&Alarm| alarms.iter().all(|known| known.kind != alarm.kind);
         let new_alarms: Vec<Alarm> = cluster_status
             .alarms
@@ -31,16 +31,16 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
         alarms.extend(new_alarms);
     }
 
-    let raised = Family::<[(&str, String); 2], Gauge>::default();
+    let firing = Family::<[(&str, String); 2], Gauge>::default();
     for alarm in &alarms {
         let kind = label(alarm.kind().as_str_name(), "ALARM_KIND_");
         let severity = label(alarm.severity().as_str_name(), "SEVERITY_");
-        raised
+        firing
             .get_or_create(&[("kind", kind), ("severity", severity)])
             .inc();
     }
     let help = "Alarms about the registry that this replica knows";
-    registry.register("alarms", help, raised);
+    registry.register("alarms", help, firing);
 
     let build = Family::<Label, Gauge>::default();
     build
@@ -52,27 +52,27 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     registry.register(
         "disk_sync_duration_seconds",
         help,
-        parts.cluster.raft.sync_times().histogram(),
+        components.cluster.raft.sync_times().histogram(),
     );
     let help = "Time from a proposal of this replica until it is applied here";
     registry.register(
         "commit_duration_seconds",
         help,
-        parts.cluster.raft.commit_seconds(),
+        components.cluster.raft.commit_seconds(),
     );
     let help = "Instances that were removed because they sent no keepalives";
-    let expired = ConstCounter::new(parts.monitor.timeline.expired_leases());
+    let expired = ConstCounter::new(components.monitor.timeline.expired_leases());
     registry.register("expired_leases", help, expired);
 }
 
 fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
-    let leads = status.role() == ReplicaRole::Leader;
+    let is_leader = status.role() == ReplicaRole::Leader;
     let delayed_removals = status
         .mass_expiries
         .iter()
         .map(|mass_expiry| u64::from(mass_expiry.delayed));
     for (name, help, value) in [
-        ("is_leader", "1 on the leader", u64::from(leads)),
+        ("is_leader", "1 on the leader", u64::from(is_leader)),
         (
             "caught_up",
             "1 after the replica has caught up since its start",
@@ -145,16 +145,21 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
     }
 
     if let Some(certificates) = &status.certificates {
-        let ends = Family::<Label, Gauge>::default();
+        let expirations = Family::<Label, Gauge>::default();
         for (owner, at) in [
             ("replica", certificates.expires_at),
             ("ca", certificates.ca_expires_at),
         ] {
-            ends.get_or_create(&[("certificate", owner)])
+            expirations
+                .get_or_create(&[("certificate", owner)])
                 .set(signed(at));
         }
         let help = "When the certificate of the replica and its CA end, in seconds since 1970";
-        registry.register("certificate_expiration_timestamp_seconds", help, ends);
+        registry.register(
+            "certificate_expiration_timestamp_seconds",
+            help,
+            expirations,
+        );
 
         let clients = certificates.clients.iter();
         let connections = clients.map(|client| u64::from(client.connections)).sum();
@@ -164,10 +169,10 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
 }
 
 fn register_clients(registry: &mut Registry, metrics: &Metrics) {
-    let parts = &metrics.parts;
-    let caller_stats = parts.callers.connected.caller_stats();
+    let components = &metrics.components;
+    let caller_stats = components.callers.connected.caller_stats();
     let help = "xDS callers that rejected the last response and use an older one";
-    registry.register("xds_nacking_callers", help, gauge(caller_stats.refusing));
+    registry.register("xds_nacking_callers", help, gauge(caller_stats.nacking));
 
     let callers = Family::<Label, Gauge>::default();
     // A protocol without callers has the value 0, so that queries always find its series.
@@ -184,37 +189,37 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     registry.register("callers", help, callers);
 
     let help = "Responses that xDS callers rejected";
-    registry.register("xds_nacks", help, ConstCounter::new(caller_stats.refusals));
+    registry.register("xds_nacks", help, ConstCounter::new(caller_stats.nacks));
     registry.register(
         "dns_responses",
         "Answers by DNS",
-        parts.callers.dns_responses.clone(),
+        components.callers.dns_responses.clone(),
     );
     let help = "Requests that the replica refused, and connections that it closed";
     registry.register(
         "rejections",
         help,
-        metrics.parts.net.admission.refusals.0.clone(),
+        metrics.components.net.admission.rejections.0.clone(),
     );
 
     let dropped = Family::<Label, Counter>::default();
     for (output, count) in [
         ("log", metrics.dropped_log_lines.load(Ordering::Relaxed)),
-        ("audit", parts.net.audit.dropped_lines()),
+        ("audit", components.net.audit.dropped_lines()),
     ] {
         dropped.get_or_create(&[("output", output)]).inc_by(count);
     }
     let help = "Lines that were not written to the log or the audit file";
     registry.register("dropped_lines", help, dropped);
 
-    let failures = parts
+    let failures = components
         .monitor
         .webhook
         .as_ref()
         .map(|sender| sender.failures.clone());
     let help = "Requests to the webhook that have failed";
     registry.register("webhook_failures", help, failures.unwrap_or_default());
-    metrics.parts.net.admission.requests.register(registry);
+    metrics.components.net.admission.requests.register(registry);
 }
 
 fn gauge(value: u64) -> ConstGauge {

@@ -18,7 +18,7 @@ use trimtab_proto::v1::{DescribeResponse, GroupStatus};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::route::WHOLE;
 
-use crate::api::Parts;
+use crate::api::Components;
 use crate::api::http::metrics::label;
 use crate::monitor::overview::RegistryStatus;
 
@@ -49,7 +49,7 @@ struct GroupRequests {
 /// Decides which services keep their metrics if there are more than [`SERVICES_MAX`]. The fields
 /// are compared in order, and the greater value is kept.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
-struct Importance {
+struct Priority {
     has_alarms: bool,
     has_rollout: bool,
     has_requests: bool,
@@ -123,13 +123,13 @@ const GAUGES: [Definition<DescribeResponse, u32>; 2] = [
 
 #[derive(Debug)]
 pub(super) struct ServiceMetrics {
-    parts: Parts,
+    components: Components,
     status: Arc<RegistryStatus>,
 }
 
 impl ServiceMetrics {
-    pub(super) fn new(parts: Parts, status: Arc<RegistryStatus>) -> ServiceMetrics {
-        ServiceMetrics { parts, status }
+    pub(super) fn new(components: Components, status: Arc<RegistryStatus>) -> ServiceMetrics {
+        ServiceMetrics { components, status }
     }
 
     fn encode_state(
@@ -169,7 +169,7 @@ impl ServiceMetrics {
             gauges(encoder, name, help, values)?;
         }
 
-        let registry = self.parts.cluster.raft.registry();
+        let registry = self.components.cluster.raft.registry();
         let change_times = services.iter().filter_map(|service| {
             let name = ServiceName::parse(&service.service).ok()?;
             let stored = registry.service(&name)?;
@@ -194,8 +194,8 @@ impl ServiceMetrics {
             .iter()
             .filter_map(|service| ServiceName::parse(&service.service).ok())
             .collect();
-        let reported = self.parts.callers.reports.totals(
-            self.parts.cluster.started.elapsed(),
+        let reported = self.components.callers.reports.totals(
+            self.components.cluster.started.elapsed(),
             &names,
             TablePeriod::Unspecified,
         );
@@ -239,9 +239,9 @@ impl Collector for ServiceMetrics {
     }
 }
 
-impl Importance {
-    fn new(service: &DescribeResponse) -> Importance {
-        Importance {
+impl Priority {
+    fn new(service: &DescribeResponse) -> Priority {
+        Priority {
             has_alarms: !service.alarms.is_empty(),
             has_rollout: service.rollout.is_some(),
             has_requests: service.totals.is_some_and(|totals| totals.requests > 0),
@@ -384,7 +384,7 @@ fn select_services(all: &[DescribeResponse]) -> (Vec<&DescribeResponse>, usize) 
     let omitted = services.len().saturating_sub(SERVICES_MAX);
 
     // The most important services come first, because those beyond the limit get no metrics.
-    services.sort_by_key(|service| Reverse(Importance::new(service)));
+    services.sort_by_key(|service| Reverse(Priority::new(service)));
     services.truncate(SERVICES_MAX);
     (services, omitted)
 }

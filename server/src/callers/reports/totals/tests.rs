@@ -11,11 +11,11 @@ fn catalog() -> ServiceName {
     ServiceName::parse("catalog").expect("valid")
 }
 
-fn v1() -> Called {
+fn v1() -> TargetGroup {
     Some(GroupName::parse("v1").expect("valid"))
 }
 
-fn subject(called: Called) -> Subject {
+fn subject(called: TargetGroup) -> Subject {
     Subject {
         service: catalog(),
         is_by_name: false,
@@ -45,7 +45,7 @@ fn recent(reports: &Reports, now: u64) -> ServiceLoad {
         1,
         Some(reports.totals(at(now), &[catalog()], TablePeriod::Total)),
     );
-    poll.recent().of(&catalog()).clone()
+    poll.recent().for_service(&catalog()).clone()
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
             None,
             [(
                 subject(v1()),
-                Reported {
+                ReportedLoad {
                     samples: Default::default(),
                     load: requests(1, 0, 0),
                     table,
@@ -205,7 +205,7 @@ fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
         poll.add(1, Some(reports.active_groups(at(second))));
         history.add(second * 1_000, &poll);
     }
-    let groups = history.of("catalog", 0).periods.remove(0).groups;
+    let groups = history.for_service("catalog", 0).periods.remove(0).groups;
     assert_eq!(
         Vec::from_iter(groups.iter().map(|group| (group.requests, group.errors))),
         [(3, 3), (6, 1)]

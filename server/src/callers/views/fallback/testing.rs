@@ -85,7 +85,7 @@ impl Catalog {
     }
 
     /// Weights in basis points.
-    pub(crate) fn weigh(&mut self, weights: &[(&str, u32)]) {
+    pub(crate) fn set_weights(&mut self, weights: &[(&str, u32)]) {
         let group = |name: &str| GroupName::parse(name).expect("a name");
         let weights = weights.iter().map(|(name, weight)| (group(name), *weight));
         let weights = Weights::new(weights).expect("the whole");

@@ -9,16 +9,16 @@ use super::Coverage;
 use super::testing::Catalog;
 
 /// The level, and the groups that carry calls: `v1=9000:2` has the weight 9000 and 2 instances.
-fn carriers(view: &ServiceView) -> (Level, String) {
+fn serving_groups(view: &ServiceView) -> (Level, String) {
     let coverage = Coverage::new(view);
     let groups = coverage.groups.iter().filter(|group| group.weight > 0);
-    let shown: Vec<String> = groups
+    let summary: Vec<String> = groups
         .map(|group| format!("{}={}:{}", group.name, group.weight, group.members.len()))
         .collect();
-    (coverage.level, shown.join(" "))
+    (coverage.level, summary.join(" "))
 }
 
-fn shown(level: Level, groups: &str) -> (Level, String) {
+fn summary(level: Level, groups: &str) -> (Level, String) {
     (level, groups.to_owned())
 }
 
@@ -26,49 +26,55 @@ fn shown(level: Level, groups: &str) -> (Level, String) {
 fn groups_get_their_weights() {
     let mut catalog = Catalog::with(&[("v1", 3), ("v2", 1)]);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Weighted, "v1=10000:3")
+        serving_groups(&catalog.view()),
+        summary(Level::Weighted, "v1=10000:3")
     );
-    catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
+    catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Weighted, "v1=9000:3 v2=1000:1")
+        serving_groups(&catalog.view()),
+        summary(Level::Weighted, "v1=9000:3 v2=1000:1")
     );
 }
 
 #[test]
 fn share_of_a_group_without_ready_instances_goes_to_the_others() {
     let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1), ("v3", 1)]);
-    catalog.weigh(&[("v1", 5_000), ("v2", 2_000), ("v3", 3_000)]);
+    catalog.set_weights(&[("v1", 5_000), ("v2", 2_000), ("v3", 3_000)]);
     catalog.suspect(&["v3-0"]);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Weighted, "v1=5000:2 v2=2000:1")
+        serving_groups(&catalog.view()),
+        summary(Level::Weighted, "v1=5000:2 v2=2000:1")
     );
     catalog.declare("v2-0", DeclaredStatus::Draining);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Weighted, "v1=5000:2")
+        serving_groups(&catalog.view()),
+        summary(Level::Weighted, "v1=5000:2")
     );
 }
 
 #[test]
 fn standby_groups_come_before_dark_ones_unless_the_policy_forbids_these() {
     let mut catalog = Catalog::with(&[("v1", 2), ("v2", 3), ("v3", 1)]);
-    catalog.weigh(&[("v2", 10_000)]);
+    catalog.set_weights(&[("v2", 10_000)]);
     for id in ["v2-0", "v2-1", "v2-2"] {
         catalog.declare(id, DeclaredStatus::Draining);
     }
-    assert_eq!(carriers(&catalog.view()), shown(Level::Standby, "v1=200:2"));
+    assert_eq!(
+        serving_groups(&catalog.view()),
+        summary(Level::Standby, "v1=200:2")
+    );
     for id in ["v1-0", "v1-1"] {
         catalog.declare(id, DeclaredStatus::Draining);
     }
-    assert_eq!(carriers(&catalog.view()), shown(Level::Dark, "v3=100:1"));
+    assert_eq!(
+        serving_groups(&catalog.view()),
+        summary(Level::Dark, "v3=100:1")
+    );
     catalog.set_policy(RoutePolicy {
         fallback: trimtab_registry::policy::FallbackPolicy::Standby,
         ..RoutePolicy::default()
     });
-    assert_eq!(carriers(&catalog.view()), shown(Level::Nothing, ""));
+    assert_eq!(serving_groups(&catalog.view()), summary(Level::Nothing, ""));
 }
 
 #[test]
@@ -78,8 +84,8 @@ fn dark_groups_share_calls_by_ready_capacity() {
     catalog.suspect(&["v3-0"]);
     catalog.declare("v4-0", DeclaredStatus::Starting);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Dark, "v2=300:3 v3=100:1")
+        serving_groups(&catalog.view()),
+        summary(Level::Dark, "v2=300:3 v3=100:1")
     );
 }
 
@@ -91,19 +97,19 @@ fn release_keeps_its_calls_when_at_least_three_instances_are_suspect_at_once() {
             .map(|number| format!("v1-{number}"))
             .collect();
         catalog.suspect(&ids.iter().map(String::as_str).collect::<Vec<_>>());
-        assert_eq!(carriers(&catalog.view()).1, carrying);
+        assert_eq!(serving_groups(&catalog.view()).1, carrying);
     }
 }
 
 #[test]
 fn group_being_torn_down_is_used_last() {
     let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
-    catalog.weigh(&[("v2", 10_000)]);
+    catalog.set_weights(&[("v2", 10_000)]);
     catalog.tear_down("v1");
     catalog.declare("v2-0", DeclaredStatus::Starting);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Retiring, "v1=100:1")
+        serving_groups(&catalog.view()),
+        summary(Level::Retiring, "v1=100:1")
     );
 }
 
@@ -112,17 +118,17 @@ fn suspects_are_called_when_too_many_are_suspected() {
     let mut catalog = Catalog::with(&[("v1", 4)]);
     catalog.suspect(&["v1-0", "v1-1"]);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Weighted, "v1=10000:2")
+        serving_groups(&catalog.view()),
+        summary(Level::Weighted, "v1=10000:2")
     );
     catalog.suspect(&["v1-2"]);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Weighted, "v1=10000:4")
+        serving_groups(&catalog.view()),
+        summary(Level::Weighted, "v1=10000:4")
     );
     catalog.suspect(&["v1-3"]);
     assert_eq!(
-        carriers(&catalog.view()),
-        shown(Level::Weighted, "v1=10000:4")
+        serving_groups(&catalog.view()),
+        summary(Level::Weighted, "v1=10000:4")
     );
 }

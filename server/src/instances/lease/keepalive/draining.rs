@@ -12,30 +12,30 @@ pub(super) type GroupKey = (ServiceName, GroupName);
 
 /// The groups whose instances stay for calls in flight.
 #[derive(Debug, Default)]
-pub(super) struct Draining(BTreeMap<GroupKey, Drain>);
+pub(super) struct DrainingGroups(BTreeMap<GroupKey, Drain>);
 
 #[derive(Debug)]
 struct Drain {
     /// When this replica first knew of the teardown.
     since: Instant,
-    at_most: Duration,
+    timeout: Duration,
     leases: HashSet<LeaseKey>,
 }
 
 impl Drain {
-    fn left(&self, now: Instant) -> Duration {
+    fn remaining(&self, now: Instant) -> Duration {
         let elapsed = now.saturating_duration_since(self.since);
-        self.at_most.saturating_sub(elapsed)
+        self.timeout.saturating_sub(elapsed)
     }
 }
 
-impl Draining {
+impl DrainingGroups {
     /// Starts to drain a group, or changes the time limit of a drain that has begun.
     pub(super) fn begin(
         &mut self,
         now: Instant,
         group: GroupKey,
-        at_most: Duration,
+        timeout: Duration,
         leases: HashSet<LeaseKey>,
     ) {
         if leases.is_empty() {
@@ -44,7 +44,7 @@ impl Draining {
         let since = self.0.get(&group).map_or(now, |known| known.since);
         let drain = Drain {
             since,
-            at_most,
+            timeout,
             leases,
         };
         self.0.insert(group, drain);
@@ -64,8 +64,8 @@ impl Draining {
 
     /// Remaining time in which the instances of a group may stay; `None` if the group does not
     /// drain.
-    pub(super) fn left(&self, now: Instant, group: &GroupKey) -> Option<Duration> {
-        self.0.get(group).map(|drain| drain.left(now))
+    pub(super) fn remaining(&self, now: Instant, group: &GroupKey) -> Option<Duration> {
+        self.0.get(group).map(|drain| drain.remaining(now))
     }
 
     pub(super) fn groups(&self) -> Vec<GroupKey> {
@@ -100,22 +100,22 @@ mod tests {
 
     #[test]
     fn repeated_teardown_changes_the_time_and_not_its_beginning() {
-        let (mut draining, began) = (Draining::default(), Instant::now());
+        let (mut draining, began) = (DrainingGroups::default(), Instant::now());
         let at = |seconds| began + Duration::from_secs(seconds);
         let leases = HashSet::from([lease("a")]);
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
         draining.begin(began, group(), minutes(10), leases.clone());
-        assert_eq!(draining.left(at(60), &group()), Some(minutes(9)));
+        assert_eq!(draining.remaining(at(60), &group()), Some(minutes(9)));
         draining.begin(at(60), group(), minutes(2), leases.clone());
-        assert_eq!(draining.left(at(60), &group()), Some(minutes(1)));
-        assert_eq!(draining.left(at(180), &group()), Some(Duration::ZERO));
+        assert_eq!(draining.remaining(at(60), &group()), Some(minutes(1)));
+        assert_eq!(draining.remaining(at(180), &group()), Some(Duration::ZERO));
         assert_eq!(draining.end(&group()), leases);
-        assert_eq!(draining.left(at(180), &group()), None);
+        assert_eq!(draining.remaining(at(180), &group()), None);
     }
 
     #[test]
     fn group_is_forgotten_with_its_last_instance() {
-        let mut draining = Draining::default();
+        let mut draining = DrainingGroups::default();
         let leases = HashSet::from([lease("a"), lease("b")]);
         draining.begin(Instant::now(), group(), Duration::MAX, leases);
         draining.lease_ended(&lease("a"));

@@ -12,11 +12,11 @@ use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIde
 
 /// Minimum number of removed instances that are remembered. The maximum is twice this, plus those
 /// of one command.
-const REMEMBERED_MIN: usize = 20_000;
+const GENERATION_SIZE: usize = 20_000;
 
 /// What an instance keeps when it registers again.
 #[derive(Debug, Hash, PartialEq)]
-pub struct Registered<'a> {
+pub struct RegistrationKey<'a> {
     service: &'a ServiceName,
     id: &'a InstanceId,
     address: &'a Address,
@@ -36,7 +36,7 @@ pub(super) struct ExpiredInstances {
     older: HashSet<u64>,
 }
 
-impl<'a> Registered<'a> {
+impl<'a> RegistrationKey<'a> {
     pub fn from_instance(service: &'a ServiceName, instance: &'a Instance) -> Self {
         Self {
             service,
@@ -52,17 +52,17 @@ impl<'a> Registered<'a> {
     }
 
     /// Describes the instance that a request would register.
-    pub fn from_request(asked: &'a Register, id: &'a InstanceId, address: &'a Address) -> Self {
+    pub fn from_request(request: &'a Register, id: &'a InstanceId, address: &'a Address) -> Self {
         Self {
-            service: &asked.service,
+            service: &request.service,
             id,
             address,
-            group: &asked.instance.group,
-            zone: &asked.instance.zone,
-            capacity: asked.instance.capacity,
-            metadata: asked.instance.metadata.clone(),
-            ttl: asked.ttl,
-            tls_identity: asked.instance.tls_identity.as_ref(),
+            group: &request.instance.group,
+            zone: &request.instance.zone,
+            capacity: request.instance.capacity,
+            metadata: request.instance.metadata.clone(),
+            ttl: request.ttl,
+            tls_identity: request.instance.tls_identity.as_ref(),
         }
     }
 }
@@ -74,18 +74,18 @@ impl ExpiredInstances {
                 && change.kind == InstanceChangeKind::Expired
             {
                 for instance in &change.instances {
-                    let registered = Registered::from_instance(&change.service, instance);
+                    let registered = RegistrationKey::from_instance(&change.service, instance);
                     self.newer.insert(self.hasher.hash_one(registered));
                 }
             }
         }
 
-        if self.newer.len() >= REMEMBERED_MIN {
+        if self.newer.len() >= GENERATION_SIZE {
             self.older = mem::take(&mut self.newer);
         }
     }
 
-    pub(super) fn contains(&self, instance: &Registered<'_>) -> bool {
+    pub(super) fn contains(&self, instance: &RegistrationKey<'_>) -> bool {
         let hash = self.hasher.hash_one(instance);
         self.newer.contains(&hash) || self.older.contains(&hash)
     }

@@ -9,14 +9,14 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{InstanceId, ServiceName};
 
 /// How long a takeover is remembered.
-const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+const RETENTION: Duration = Duration::from_secs(60);
 
-/// Minimum number of takeovers within [`REMEMBERED_FOR`] to report an id. Several processes use
+/// Minimum number of takeovers within [`RETENTION`] to report an id. Several processes use
 /// such an id, or its process restarts repeatedly.
-const TOO_MANY: usize = 3;
+const CONFLICT_THRESHOLD: usize = 3;
 
 /// Maximum number of takeovers that are remembered.
-const REMEMBERED_MAX: usize = 10_000;
+const ENTRIES_MAX: usize = 10_000;
 
 /// Registrations that replaced an instance with the same id; the oldest first.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Takeovers {
         // takeovers, so the events before the last old change are skipped.
         let is_old = |event: &Event| match event {
             Event::InstancesChanged(change) => {
-                Duration::from_millis(now_ms.saturating_sub(change.at_ms)) > REMEMBERED_FOR
+                Duration::from_millis(now_ms.saturating_sub(change.at_ms)) > RETENTION
             }
             _ => false,
         };
@@ -49,19 +49,19 @@ impl Takeovers {
         }
 
         while let Some((at, _)) = self.0.front()
-            && (now.duration_since(*at) > REMEMBERED_FOR || self.0.len() > REMEMBERED_MAX)
+            && (now.duration_since(*at) > RETENTION || self.0.len() > ENTRIES_MAX)
         {
             self.0.pop_front();
         }
     }
 
-    /// The ids of a service with at least [`TOO_MANY`] takeovers, each with their number.
+    /// The ids of a service with at least [`CONFLICT_THRESHOLD`] takeovers, each with their number.
     pub(super) fn contested(
         &self,
         now: Instant,
         service: &ServiceName,
     ) -> Vec<(InstanceId, usize)> {
-        let is_recent = |at: &Instant| now.duration_since(*at) <= REMEMBERED_FOR;
+        let is_recent = |at: &Instant| now.duration_since(*at) <= RETENTION;
         let mut taken: Vec<&InstanceId> = self
             .0
             .iter()
@@ -72,7 +72,7 @@ impl Takeovers {
 
         taken
             .chunk_by(|a, b| a == b)
-            .filter(|same| same.len() >= TOO_MANY)
+            .filter(|same| same.len() >= CONFLICT_THRESHOLD)
             .map(|same| (same[0].clone(), same.len()))
             .collect()
     }

@@ -10,10 +10,10 @@ const GRACE: Duration = Duration::from_secs(2);
 /// first.
 fn reused(leader: &mut Leader) -> LeaseKey {
     for (id, process_id) in [("old", 1), ("new", 2)] {
-        let mut asked = registration("", "catalog", id);
-        asked.instance.address = Address::parse("10.0.0.1:80").unwrap();
-        asked.instance.process_id = NonZeroU32::new(process_id);
-        leader.apply(&Command::Register(asked));
+        let mut challenged = registration("", "catalog", id);
+        challenged.instance.address = Address::parse("10.0.0.1:80").unwrap();
+        challenged.instance.process_id = NonZeroU32::new(process_id);
+        leader.apply(&Command::Register(challenged));
     }
     leader.key("catalog", "old")
 }
@@ -23,13 +23,13 @@ fn instance_whose_address_is_reused_must_renew_within_two_seconds() {
     for renews in [false, true] {
         let mut leader = Leader::new();
         let old = reused(&mut leader);
-        leader.pass(GRACE - Duration::from_millis(1));
+        leader.advance(GRACE - Duration::from_millis(1));
         if renews {
             leader.renew(std::slice::from_ref(&old));
         }
         leader.settle();
         assert_eq!(leader.status(&old), Some(Status::Ready));
-        leader.pass(Duration::from_secs(1));
+        leader.advance(Duration::from_secs(1));
         leader.settle();
         assert_eq!(leader.status(&old), renews.then_some(Status::Ready));
         let new = leader.key("catalog", "new");
@@ -43,13 +43,13 @@ fn new_leader_does_not_wait_longer_for_an_instance_whose_address_is_reused() {
         let mut leader = Leader::new();
         let old = reused(&mut leader);
         leader.renew(std::slice::from_ref(&old));
-        leader.leases.follow();
+        leader.leases.become_follower();
         if restarts {
             let registry = leader.registry.clone();
             leader.leases.reset(leader.now, &registry);
         }
-        leader.leases.lead(leader.now, TERM);
-        leader.pass(GRACE);
+        leader.leases.become_leader(leader.now, TERM);
+        leader.advance(GRACE);
         leader.settle();
         assert_eq!(leader.status(&old), None);
         assert!(leader.leases.with_reused_address().is_empty());

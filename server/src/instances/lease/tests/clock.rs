@@ -4,49 +4,49 @@ use super::super::LeaseClock;
 use super::*;
 
 /// Creates a leading lessor with the leases that `leader` registered.
-fn in_office(leader: &Leader, settings: LeaseSettings) -> (Lessor, Registry) {
-    let mut judge = Lessor::new(settings);
-    judge.restored(&leader.registry);
-    judge.set_leader_term(Some(TERM));
-    (judge, leader.registry.clone())
+fn leader_lessor(leader: &Leader, settings: LeaseSettings) -> (Lessor, Registry) {
+    let mut lessor = Lessor::new(settings);
+    lessor.restored(&leader.registry);
+    lessor.set_leader_term(Some(TERM));
+    (lessor, leader.registry.clone())
 }
 
 #[test]
 fn repeated_role_change_of_one_term_grants_one_ttl() {
     let mut leader = Leader::new();
     leader.register_many("catalog", 2);
-    let (mut judge, mut registry) = in_office(&leader, LeaseSettings::default());
+    let (mut lessor, mut registry) = leader_lessor(&leader, LeaseSettings::default());
     for _ in 0..152 {
-        judge.set_leader_term(Some(TERM));
-        step(&mut judge, &mut registry);
+        lessor.set_leader_term(Some(TERM));
+        step(&mut lessor, &mut registry);
     }
-    assert_eq!(judge.counts(), (0, 0));
+    assert_eq!(lessor.counts(), (0, 0));
 }
 
 #[test]
 fn leader_that_has_refused_keepalives_grants_one_ttl() {
     let mut leader = Leader::new();
     leader.register_many("catalog", 2);
-    let (mut judge, mut registry) = in_office(&leader, LeaseSettings::default());
+    let (mut lessor, mut registry) = leader_lessor(&leader, LeaseSettings::default());
     for _ in 0..140 {
-        step(&mut judge, &mut registry);
+        step(&mut lessor, &mut registry);
     }
-    assert_eq!(judge.counts(), (2, 2));
+    assert_eq!(lessor.counts(), (2, 2));
 
     // The leases would end in the first second of these two.
     for _ in 0..20 {
-        judge.on_not_serving();
-        step(&mut judge, &mut registry);
+        lessor.on_not_serving();
+        step(&mut lessor, &mut registry);
     }
     for _ in 0..145 {
-        step(&mut judge, &mut registry);
+        step(&mut lessor, &mut registry);
     }
-    assert_eq!(judge.counts(), (2, 2));
+    assert_eq!(lessor.counts(), (2, 2));
 
     for _ in 0..7 {
-        step(&mut judge, &mut registry);
+        step(&mut lessor, &mut registry);
     }
-    assert_eq!(judge.counts(), (0, 0));
+    assert_eq!(lessor.counts(), (0, 0));
 }
 
 #[test]
@@ -57,38 +57,38 @@ fn ten_thousand_simultaneous_expiries_take_half_a_second() {
         mass_expiry_hold: Duration::ZERO,
         ..LeaseSettings::default()
     };
-    let (mut judge, mut registry) = in_office(&leader, settings);
+    let (mut lessor, mut registry) = leader_lessor(&leader, settings);
     for _ in 0..149 {
-        step(&mut judge, &mut registry);
+        step(&mut lessor, &mut registry);
     }
-    assert_eq!(judge.counts(), (10_000, 10_000));
+    assert_eq!(lessor.counts(), (10_000, 10_000));
     for _ in 0..6 {
-        step(&mut judge, &mut registry);
+        step(&mut lessor, &mut registry);
     }
-    assert_eq!(judge.counts(), (0, 0));
+    assert_eq!(lessor.counts(), (0, 0));
 }
 
 #[test]
 fn late_check_expires_nothing() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 2);
-    let mut judge = Lessor::default();
-    judge.restored(&leader.registry);
-    judge.set_leader_term(Some(TERM));
+    let mut lessor = Lessor::default();
+    lessor.restored(&leader.registry);
+    lessor.set_leader_term(Some(TERM));
     for _ in 0..99 {
-        assert!(judge.propose(STEP).is_none());
+        assert!(lessor.propose(STEP).is_none());
     }
     // Both leases would be SUSPECT now, but their keepalives arrived while the process was stalled.
-    assert!(judge.propose(Duration::from_millis(250)).is_none());
-    assert_eq!(judge.renew(HERE, &keys), Some(Vec::new()));
-    assert!(judge.propose(STEP).is_none());
+    assert!(lessor.propose(Duration::from_millis(250)).is_none());
+    assert_eq!(lessor.renew(LOCAL_REPLICA, &keys), Some(Vec::new()));
+    assert!(lessor.propose(STEP).is_none());
 
     // If every check is late, the machine is slow: leases expire again.
-    let mut judged = None;
+    let mut proposal = None;
     for _ in 0..200 {
-        judged = judged.or(judge.propose(Duration::from_millis(160)));
+        proposal = proposal.or(lessor.propose(Duration::from_millis(160)));
     }
-    assert!(judged.is_some());
+    assert!(proposal.is_some());
 }
 
 #[test]

@@ -18,9 +18,9 @@ impl Leader {
     }
 
     /// Advances the time. Only these leases get keepalives.
-    fn live(&mut self, alive: &[LeaseKey], duration: Duration) {
+    fn keep_alive(&mut self, alive: &[LeaseKey], duration: Duration) {
         for _ in 0..duration.as_secs() {
-            self.pass(SECOND);
+            self.advance(SECOND);
             self.renew(alive);
             self.settle();
         }
@@ -34,7 +34,7 @@ impl Leader {
 }
 
 fn numbers(mass_expiry: &MassExpiry) -> (usize, u32, u32) {
-    (mass_expiry.delayed, mass_expiry.silent, mass_expiry.leases)
+    (mass_expiry.delayed, mass_expiry.stale, mass_expiry.leases)
 }
 
 fn zone(name: &str) -> Scope {
@@ -48,10 +48,10 @@ fn loss_of_most_instances_is_delayed_and_ends_at_the_limit() {
     // Eight instances stop. Their last keepalives are spread over a third of the TTL.
     let (dead, alive) = keys.split_at(8);
     for key in dead {
-        leader.pass(TTL / 3 / 8);
+        leader.advance(TTL / 3 / 8);
         leader.renew(std::slice::from_ref(key));
     }
-    leader.live(alive, TTL + HOLD - 6 * SECOND);
+    leader.keep_alive(alive, TTL + HOLD - 6 * SECOND);
     assert_eq!(leader.left(&keys), 10, "delayed");
     let mass_expiry = leader.mass_expiry();
     assert_eq!(
@@ -61,7 +61,7 @@ fn loss_of_most_instances_is_delayed_and_ends_at_the_limit() {
     assert!(mass_expiry.to_string().contains("8 of 10"), "{mass_expiry}");
     assert!(mass_expiry.ends_in <= 6 * SECOND && mass_expiry.age + mass_expiry.ends_in == HOLD);
 
-    leader.live(alive, 6 * SECOND);
+    leader.keep_alive(alive, 6 * SECOND);
     assert_eq!(leader.left(dead), 0, "at once, and not held again");
     assert_eq!(leader.left(alive), 2);
     assert!(leader.mass_expiries().is_empty());
@@ -74,7 +74,7 @@ fn loss_of_a_zone_is_delayed() {
     let [dark, rest] = [zones[0].clone(), zones[1..].concat()];
     // One instance in another zone stops too. Its removal is not delayed.
     let (died, alive) = rest.split_at(1);
-    leader.live(alive, TTL + SECOND);
+    leader.keep_alive(alive, TTL + SECOND);
     assert_eq!((leader.left(&dark), leader.left(died)), (4, 0));
     let mass_expiry = leader.mass_expiry();
     assert_eq!(
@@ -86,7 +86,7 @@ fn loss_of_a_zone_is_delayed() {
         "{mass_expiry}"
     );
 
-    leader.live(alive, HOLD);
+    leader.keep_alive(alive, HOLD);
     assert_eq!((leader.left(&dark), leader.left(alive)), (0, 7));
 }
 
@@ -95,7 +95,7 @@ fn protection_of_a_whole_service_names_its_only_zone() {
     let mut leader = Leader::new();
     let zones = leader.register_zones(&["a", "b"], 4);
     let gone = [&zones[0][..], &zones[1][..1]].concat();
-    leader.live(&zones[1][1..], TTL + SECOND);
+    leader.keep_alive(&zones[1][1..], TTL + SECOND);
     let mass_expiry = leader.mass_expiry();
     assert_eq!(
         (numbers(&mass_expiry), &mass_expiry.scope),
@@ -105,7 +105,7 @@ fn protection_of_a_whole_service_names_its_only_zone() {
 
     let mut leader = Leader::new();
     let keys = leader.register_zones(&["a"], 4).concat();
-    leader.live(&[], TTL + SECOND);
+    leader.keep_alive(&[], TTL + SECOND);
     assert_eq!(leader.left(&keys), 4);
     let mass_expiry = leader.mass_expiry();
     assert_eq!(mass_expiry.zone().map(Zone::as_str), Some("a"));
@@ -122,7 +122,7 @@ fn loss_of_all_instances_of_one_replica_is_delayed() {
         let keys = leader.register_zones(&["a", "b"], 5).concat();
         let (dead, alive) = keys.split_at(lost);
         leader.leases.renew(leader.now, 2, dead);
-        leader.live(alive, TTL + SECOND);
+        leader.keep_alive(alive, TTL + SECOND);
         assert_eq!(leader.left(dead), lost);
         let mass_expiry = leader.mass_expiry();
         if lost == 3 {
@@ -136,7 +136,7 @@ fn loss_of_all_instances_of_one_replica_is_delayed() {
     let keys = leader.register_many("catalog", 30);
     let (dead, alive) = keys.split_at(3);
     leader.leases.renew(leader.now, 2, dead);
-    leader.live(alive, TTL + SECOND);
+    leader.keep_alive(alive, TTL + SECOND);
     assert_eq!(leader.left(dead), 0);
 }
 
@@ -146,12 +146,12 @@ fn loss_of_instances_without_keepalive_in_this_term_is_delayed() {
     let keys = leader.register_many("catalog", 10);
     leader.renew(&keys);
     // Another leader is elected, and half of the instances cannot reach it.
-    leader.leases.lead(leader.now, TERM);
+    leader.leases.become_leader(leader.now, TERM);
     let (dead, alive) = keys.split_at(5);
-    leader.live(alive, TTL + SECOND);
+    leader.keep_alive(alive, TTL + SECOND);
     assert_eq!(leader.left(dead), 5);
     assert_eq!(leader.mass_expiry().scope, Scope::NoKeepaliveInTerm);
-    leader.live(alive, HOLD);
+    leader.keep_alive(alive, HOLD);
     assert_eq!(leader.left(&keys), 5);
 }
 
@@ -159,22 +159,22 @@ fn loss_of_instances_without_keepalive_in_this_term_is_delayed() {
 fn protection_ends_one_ttl_after_enough_instances_returned() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 10);
-    leader.live(&[], TTL + SECOND);
+    leader.keep_alive(&[], TTL + SECOND);
     assert_eq!(leader.left(&keys), 10);
     let (back, rest) = keys.split_at(5);
-    leader.live(back, TTL - 3 * SECOND);
+    leader.keep_alive(back, TTL - 3 * SECOND);
     assert_eq!(leader.left(&keys), 10);
-    assert!(leader.mass_expiry().is_ending && leader.mass_expiry().ends_in <= 4 * SECOND);
+    assert!(leader.mass_expiry().is_recovering && leader.mass_expiry().ends_in <= 4 * SECOND);
     // One more instance returns later.
     let back = &keys[..6];
-    leader.live(back, 5 * SECOND);
+    leader.keep_alive(back, 5 * SECOND);
     assert_eq!((leader.left(back), leader.left(&rest[1..])), (6, 0));
     assert!(leader.mass_expiries().is_empty());
 
     // A later loss starts a new protection with its full time.
-    leader.live(&[], TTL + HOLD - SECOND);
+    leader.keep_alive(&[], TTL + HOLD - SECOND);
     assert_eq!(leader.left(back), 6);
-    leader.live(&[], 2 * SECOND);
+    leader.keep_alive(&[], 2 * SECOND);
     assert_eq!(leader.left(back), 0);
 }
 
@@ -184,11 +184,11 @@ fn loss_of_all_three_instances_is_detected_at_the_first_expiry() {
     let keys = leader.register_many("catalog", 3);
     for key in &keys {
         leader.renew(std::slice::from_ref(key));
-        leader.pass(TTL / 6);
+        leader.advance(TTL / 6);
         leader.settle();
     }
     for _ in 0..200 {
-        leader.pass(Duration::from_millis(100));
+        leader.advance(Duration::from_millis(100));
         leader.settle();
     }
     assert_eq!(leader.left(&keys), 3);
@@ -202,13 +202,13 @@ fn few_expiries_are_not_delayed() {
     // One instance of each zone stops, and both instances of another service.
     let dead: Vec<LeaseKey> = zones.iter().map(|zone| zone[0].clone()).collect();
     let alive: Vec<LeaseKey> = zones.iter().flat_map(|zone| zone[1..].to_vec()).collect();
-    leader.live(&alive, TTL);
+    leader.keep_alive(&alive, TTL);
     assert_eq!(leader.left(&dead), 0);
     assert_eq!(leader.left(&tiny), 0, "two are too few for the mass_expiry");
 
     let half = leader.register_many("half", 10);
     leader.renew(&half);
-    leader.live(&[&alive[..], &half[5..]].concat(), TTL);
+    leader.keep_alive(&[&alive[..], &half[5..]].concat(), TTL);
     assert_eq!(leader.left(&half[..5]), 0, "half is not most");
     assert!(leader.mass_expiries().is_empty());
 }
@@ -229,7 +229,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
             reason: Reason::default(),
         }));
     }
-    leader.live(&keys[9..], TTL);
+    leader.keep_alive(&keys[9..], TTL);
     assert_eq!(leader.left(&keys), 1);
     assert!(leader.mass_expiries().is_empty());
 
@@ -248,7 +248,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
     }
     let registry = leader.registry.clone();
     leader.leases.reset(leader.now, &registry);
-    leader.live(&[], TTL);
+    leader.keep_alive(&[], TTL);
     assert_eq!(leader.left(&keys), 0);
 }
 
@@ -260,12 +260,14 @@ fn rolling_restart_by_kill_starts_no_protection() {
         // The instance is killed, and its stream breaks. Another instance replaces it.
         let dead = alive[i].clone();
         let broken = std::slice::from_ref(&dead);
-        leader.leases.on_stream_closed(leader.now, HERE, broken);
+        leader
+            .leases
+            .on_stream_closed(leader.now, LOCAL_REPLICA, broken);
         alive[i] = leader.register_in(["a", "b", "c"][i / 4], "catalog", &format!("new{i}"));
-        leader.live(&alive, 8 * SECOND);
+        leader.keep_alive(&alive, 8 * SECOND);
         assert!(leader.mass_expiries().is_empty());
     }
-    leader.live(&alive, TTL);
+    leader.keep_alive(&alive, TTL);
     assert_eq!(leader.leases.len(), 12);
 }
 
@@ -274,10 +276,12 @@ fn replaced_instances_with_new_ids_start_no_protection() {
     let mut leader = Leader::new();
     let old = leader.register_many("catalog", 6);
     leader.renew(&old);
-    leader.leases.on_stream_closed(leader.now, HERE, &old);
+    leader
+        .leases
+        .on_stream_closed(leader.now, LOCAL_REPLICA, &old);
     let ids = (0..6).map(|i| format!("new{i}"));
     let new: Vec<LeaseKey> = ids.map(|id| leader.register("catalog", &id)).collect();
-    leader.live(&new, TTL);
+    leader.keep_alive(&new, TTL);
     assert_eq!((leader.left(&old), leader.left(&new)), (0, 6));
 }
 
@@ -286,12 +290,12 @@ fn new_leader_delays_expiry_by_one_ttl_and_one_protection_at_most() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 4);
     for _ in 0..3 {
-        leader.live(&[], TTL + HOLD - SECOND);
+        leader.keep_alive(&[], TTL + HOLD - SECOND);
         assert_eq!((leader.left(&keys), leader.mass_expiries().len()), (4, 1));
-        leader.leases.lead(leader.now, TERM);
+        leader.leases.become_leader(leader.now, TERM);
         assert!(leader.mass_expiries().is_empty());
     }
-    leader.live(&[], TTL + HOLD + SECOND);
+    leader.keep_alive(&[], TTL + HOLD + SECOND);
     assert_eq!(leader.left(&keys), 0);
 }
 
@@ -302,13 +306,13 @@ fn protection_that_timed_out_is_not_started_again_for_the_same_loss() {
         mass_expiry_hold: 2 * SECOND,
         ..LeaseSettings::default()
     });
-    leader.leases.lead(leader.now, TERM);
+    leader.leases.become_leader(leader.now, TERM);
     let keys = leader.register_many("catalog", 6);
     for key in &keys {
         leader.renew(std::slice::from_ref(key));
-        leader.pass(SECOND);
+        leader.advance(SECOND);
     }
-    leader.live(&[], TTL);
+    leader.keep_alive(&[], TTL);
     assert_eq!(leader.left(&keys), 0);
 }
 
@@ -316,11 +320,11 @@ fn protection_that_timed_out_is_not_started_again_for_the_same_loss() {
 fn repeated_proposal_of_a_removal_is_not_delayed() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 4);
-    leader.live(&[], TTL + HOLD - SECOND);
-    leader.pass(2 * SECOND);
+    leader.keep_alive(&[], TTL + HOLD - SECOND);
+    leader.advance(2 * SECOND);
     let lost = leader.propose().unwrap();
     assert_eq!(lost.expire.len(), 4);
-    leader.live(&[], 3 * SECOND);
+    leader.keep_alive(&[], 3 * SECOND);
     assert_eq!(leader.left(&keys), 0);
 }
 
@@ -331,9 +335,9 @@ fn zero_delay_disables_protection() {
         mass_expiry_hold: Duration::ZERO,
         ..LeaseSettings::default()
     });
-    leader.leases.lead(leader.now, TERM);
+    leader.leases.become_leader(leader.now, TERM);
     let keys = leader.register_many("catalog", 10);
-    leader.live(&[], TTL);
+    leader.keep_alive(&[], TTL);
     assert_eq!(leader.left(&keys), 0);
 }
 
@@ -346,9 +350,9 @@ fn share_and_minimum_are_configurable() {
             mass_expiry_min: min,
             ..LeaseSettings::default()
         });
-        leader.leases.lead(leader.now, TERM);
+        leader.leases.become_leader(leader.now, TERM);
         let keys = leader.register_many("catalog", 10);
-        leader.live(&keys[3..], TTL + SECOND);
+        leader.keep_alive(&keys[3..], TTL + SECOND);
         assert_eq!(leader.left(&keys[..3]), held, "{share} {min}");
     }
 }

@@ -16,7 +16,7 @@ const ZONES: [&str; 3] = ["a", "b", ""];
 
 #[derive(Clone, Debug)]
 enum Step {
-    Pass(u64),
+    Advance(u64),
     Renew(usize, u64),
     Break(usize, u64),
     /// Proposes changes. The command is applied, or lost.
@@ -34,7 +34,7 @@ fn steps() -> impl Strategy<Value = Step> {
     let instance = 0..INSTANCES;
     let replica = 1..4u64;
     prop_oneof![
-        6 => (1..4_000u64).prop_map(Step::Pass),
+        6 => (1..4_000u64).prop_map(Step::Advance),
         8 => (instance.clone(), replica.clone()).prop_map(|(i, via)| Step::Renew(i, via)),
         2 => (instance.clone(), replica).prop_map(|(i, via)| Step::Break(i, via)),
         6 => prop::bool::weighted(0.8).prop_map(|applied| Step::Lessor { applied }),
@@ -48,7 +48,7 @@ fn steps() -> impl Strategy<Value = Step> {
 
 /// The expected state of one lease.
 #[derive(Clone, Copy, Debug)]
-struct Truth {
+struct ModelLease {
     renewed: LeaseTime,
     broken: Option<LeaseTime>,
 }
@@ -56,33 +56,33 @@ struct Truth {
 #[derive(Default)]
 struct Oracle {
     leading_since: LeaseTime,
-    leases: BTreeMap<LeaseKey, Truth>,
+    leases: BTreeMap<LeaseKey, ModelLease>,
 }
 
 impl Oracle {
     fn renew(&mut self, now: LeaseTime, key: &LeaseKey) {
         let broken = None;
-        let truth = Truth {
+        let model = ModelLease {
             renewed: now,
             broken,
         };
-        self.leases.insert(key.clone(), truth);
+        self.leases.insert(key.clone(), model);
     }
 
     /// Checks that each proposed change has a reason.
-    fn check(&self, leader: &Leader, judged: &ExpireLeases) {
+    fn check(&self, leader: &Leader, proposal: &ExpireLeases) {
         let grace = LeaseSettings::default().break_grace;
-        for key in &judged.suspect {
-            let truth = self.leases[key];
-            let silent = truth.renewed.max(self.leading_since).after(TTL * 2 / 3);
-            let broken = truth.broken.map(|at| at.after(grace));
-            assert!(silent <= leader.now || broken.is_some_and(|at| at <= leader.now));
+        for key in &proposal.suspect {
+            let model = self.leases[key];
+            let stale = model.renewed.max(self.leading_since).after(TTL * 2 / 3);
+            let broken = model.broken.map(|at| at.after(grace));
+            assert!(stale <= leader.now || broken.is_some_and(|at| at <= leader.now));
             assert!(!leader.is_suspect(key));
         }
-        for expiry in &judged.expire {
-            let truth = self.leases[&expiry.key];
-            let over = truth.renewed.max(self.leading_since).after(TTL);
-            assert!(over <= leader.now, "{truth:?} at {:?}", leader.now);
+        for expiry in &proposal.expire {
+            let model = self.leases[&expiry.key];
+            let over = model.renewed.max(self.leading_since).after(TTL);
+            assert!(over <= leader.now, "{model:?} at {:?}", leader.now);
             assert!(leader.is_suspect(&expiry.key));
         }
     }
@@ -96,15 +96,15 @@ fn register(leader: &mut Leader, i: usize) -> LeaseKey {
 fn check_mass_expiries(leader: &Leader) {
     for mass_expiry in leader.mass_expiries() {
         assert!(
-            mass_expiry.delayed > 0 && mass_expiry.delayed <= mass_expiry.silent as usize,
+            mass_expiry.delayed > 0 && mass_expiry.delayed <= mass_expiry.stale as usize,
             "{mass_expiry:?}"
         );
         assert!(
-            mass_expiry.is_ending || mass_expiry.silent * 2 > mass_expiry.leases,
+            mass_expiry.is_recovering || mass_expiry.stale * 2 > mass_expiry.leases,
             "{mass_expiry:?}"
         );
         assert!(
-            mass_expiry.silent >= 3 || mass_expiry.is_ending,
+            mass_expiry.stale >= 3 || mass_expiry.is_recovering,
             "{mass_expiry:?}"
         );
         assert!(
@@ -115,7 +115,7 @@ fn check_mass_expiries(leader: &Leader) {
 }
 
 /// Checks that the lease table and the statistics agree.
-fn check_books(leases: &Leases) {
+fn check_invariants(leases: &Leases) {
     let is_due = |lease: &&Lease| lease.next_check == NextCheck::Due;
     let due = leases
         .leases
@@ -139,12 +139,12 @@ fn check_books(leases: &Leases) {
     let suspects = leases.leases.iter().filter(|(_, lease)| lease.is_suspect());
     assert_eq!(leases.suspects(), suspects.count());
     for (service, stats) in &leases.stats {
-        let mut anew = ExpiryStats::default();
+        let mut recomputed = ExpiryStats::default();
         let of = |(key, _): &(&LeaseKey, &Lease)| key.service == *service;
         for (_, lease) in leases.leases.iter().filter(of) {
-            anew.add(&lease.counted());
+            recomputed.add(&lease.stats_entry());
         }
-        assert_eq!(stats.tallies(), anew.tallies());
+        assert_eq!(stats.tallies(), recomputed.tallies());
     }
 }
 
@@ -157,7 +157,7 @@ proptest! {
         keys.iter().for_each(|key| oracle.renew(leader.now, key));
         for step in steps {
             match step {
-                Step::Pass(millis) => leader.pass(Duration::from_millis(millis)),
+                Step::Advance(millis) => leader.advance(Duration::from_millis(millis)),
                 Step::Renew(i, via) => {
                     let lost = leader.leases.renew(leader.now, via, &keys[i..=i]);
                     prop_assert_eq!(lost.is_empty(), leader.status(&keys[i]).is_some());
@@ -165,17 +165,17 @@ proptest! {
                 }
                 Step::Break(i, via) => {
                     leader.leases.on_stream_closed(leader.now, via, &keys[i..=i]);
-                    if let Some(truth) = oracle.leases.get_mut(&keys[i]) {
-                        truth.broken = truth.broken.or(Some(leader.now));
+                    if let Some(model) = oracle.leases.get_mut(&keys[i]) {
+                        model.broken = model.broken.or(Some(leader.now));
                     }
                 }
                 Step::Lessor { applied } => {
-                    let judged = leader.propose();
+                    let proposal = leader.propose();
                     check_mass_expiries(&leader);
-                    if let Some(judged) = judged {
-                        oracle.check(&leader, &judged);
+                    if let Some(proposal) = proposal {
+                        oracle.check(&leader, &proposal);
                         if applied {
-                            leader.apply(&Command::ExpireLeases(judged));
+                            leader.apply(&Command::ExpireLeases(proposal));
                         }
                     }
                 }
@@ -194,24 +194,24 @@ proptest! {
                     }
                 }
                 Step::Lead => {
-                    leader.leases.lead(leader.now, TERM);
+                    leader.leases.become_leader(leader.now, TERM);
                     oracle.leading_since = leader.now;
-                    let truths = oracle.leases.values_mut();
-                    truths.for_each(|truth| truth.broken = None);
+                    let models = oracle.leases.values_mut();
+                    models.for_each(|model| model.broken = None);
                 }
-                Step::Follow => leader.leases.follow(),
+                Step::Follow => leader.leases.become_follower(),
             }
-            check_books(&leader.leases);
+            check_invariants(&leader.leases);
         }
 
         // From now on, instances with keepalives stay READY. The others are removed
         // after the longest delay.
-        leader.leases.lead(leader.now, TERM);
+        leader.leases.become_leader(leader.now, TERM);
         let (alive, dead) = keys.split_at(INSTANCES / 2);
         let steps = (TTL + HOLD).as_secs() / 2 + 2;
         for _ in 0..steps {
-            leader.pass(Duration::from_secs(2));
-            leader.leases.renew(leader.now, HERE, alive);
+            leader.advance(Duration::from_secs(2));
+            leader.leases.renew(leader.now, LOCAL_REPLICA, alive);
             leader.settle();
             for key in alive {
                 prop_assert!(!leader.is_suspect(key));
@@ -219,6 +219,6 @@ proptest! {
         }
         prop_assert_eq!(leader.left(dead), 0);
         prop_assert!(leader.leases.unsettled.is_empty());
-        check_books(&leader.leases);
+        check_invariants(&leader.leases);
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use trimtab_load::findings::Evidence;
-use trimtab_load::last_minutes::LongWindows;
-use trimtab_load::load::Called;
+use trimtab_load::load::TargetGroup;
 use trimtab_load::rate::Rate;
+use trimtab_load::recent_history::LongWindows;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::latency::Latencies;
 use trimtab_proto::v1::Severity;
@@ -22,7 +22,7 @@ fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
         recent,
         long: &LongWindows::default(),
         is_settled: true,
-        raised: &[],
+        firing: &[],
     };
     let findings = evidence.findings().into_iter();
     findings
@@ -31,7 +31,7 @@ fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
 }
 
 /// The reports of some identities. An empty identity has no TLS.
-fn observed(reports: &[(&str, &BTreeMap<Called, Load>)]) -> ServiceLoad {
+fn observed(reports: &[(&str, &BTreeMap<TargetGroup, Load>)]) -> ServiceLoad {
     let mut all = ServiceLoad::default();
     for (identity, loads) in reports {
         for (called, load) in *loads {
@@ -54,9 +54,9 @@ fn load(requests: u64, errors: u64) -> Load {
     }
 }
 
-fn half_and_half(loads: [(&str, Load); 2]) -> (ServiceView, BTreeMap<Called, Load>) {
+fn half_and_half(loads: [(&str, Load); 2]) -> (ServiceView, BTreeMap<TargetGroup, Load>) {
     let mut catalog = Catalog::with(&[("v41", 1), ("v44", 1)]);
-    catalog.weigh(&[("v41", 5_000), ("v44", 5_000)]);
+    catalog.set_weights(&[("v41", 5_000), ("v44", 5_000)]);
     let called = |name: &str| (!name.is_empty()).then(|| GroupName::parse(name).expect("valid"));
     let loads = loads.into_iter().map(|(name, load)| (called(name), load));
     (catalog.view(), loads.collect())
@@ -175,13 +175,13 @@ fn calls_by_name_do_not_count_for_shares() {
 
 #[test]
 fn client_errors_count_only_in_comparison() {
-    let refused = |client_errors| Load {
+    let rejected = |client_errors| Load {
         client_errors,
         ..load(600, 0)
     };
-    assert_failures([("v41", refused(400)), ("v44", refused(420))], &[]);
+    assert_failures([("v41", rejected(400)), ("v44", rejected(420))], &[]);
     let alarm = "v44 has no success in 100.0% of its 600 calls, v41 10.0%. If v44 is the cause: trimtab rollback catalog v44";
-    assert_failures([("v41", refused(60)), ("v44", refused(600))], &[alarm]);
+    assert_failures([("v41", rejected(60)), ("v44", rejected(600))], &[alarm]);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn errors_of_grpc_clients_need_an_unusual_rate_or_most_calls() {
 /// The alarms of two groups with three instances and 600 calls each.
 fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Vec<String> {
     let mut catalog = Catalog::with(&[("v41", 3), ("v44", 3)]);
-    catalog.weigh(&[("v41", 5_000), ("v44", 5_000)]);
+    catalog.set_weights(&[("v41", 5_000), ("v44", 5_000)]);
     let errors = |group: &str| {
         let of_group = failing.iter().filter(|(id, _)| id.starts_with(group));
         load(600, of_group.map(|(_, errors)| errors).sum())

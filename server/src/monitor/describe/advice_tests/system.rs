@@ -4,9 +4,9 @@
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::causes::FailedRequests;
-use trimtab_load::last_minutes::LastMinutes;
 use trimtab_load::load::Load;
 use trimtab_load::rate::Rate;
+use trimtab_load::recent_history::RecentHistory;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{Action, ActionKind, Alarm, DescribeResponse};
 use trimtab_registry::command::{
@@ -24,7 +24,7 @@ use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::views::fallback::Coverage;
 use crate::callers::views::fallback::testing::spec;
 use crate::monitor::alarms::callers::CallerFacts;
-use crate::monitor::alarms::causes::{Incidents, is_trouble};
+use crate::monitor::alarms::causes::{Incidents, is_health_alarm};
 use crate::monitor::background::EarlierRequests;
 use crate::monitor::describe::routed;
 use crate::monitor::service_details::ServiceDetails;
@@ -71,13 +71,13 @@ struct Release {
     /// `None`: the calls find no instance.
     group: Option<GroupName>,
     share: f64,
-    failed_part: f64,
+    error_rate: f64,
 }
 
 pub(super) struct System {
     services: Vec<Service>,
     registry: Registry,
-    history: LastMinutes,
+    history: RecentHistory,
     /// To each service, in one period.
     requests: f64,
     now_ms: u64,
@@ -103,7 +103,7 @@ impl System {
         let mut system = Self {
             services,
             registry: Registry::default(),
-            history: LastMinutes::default(),
+            history: RecentHistory::default(),
             requests: random.random_range(200.0..5_000.0),
             now_ms: 1_700_000_000_000,
             random,
@@ -119,14 +119,14 @@ impl System {
             .collect();
         for period in 0..HEALTHY_PERIODS {
             for index in (0..count).filter(|index| changes[*index] == period) {
-                system.ship(index);
+                system.deploy(index);
             }
             system.record_period();
         }
 
         let faults = if system.random.random_bool(0.2) { 2 } else { 1 };
         for _ in 0..faults {
-            system.plant_fault();
+            system.inject_fault();
         }
         system
     }
@@ -149,7 +149,7 @@ impl System {
     }
 
     /// Gives v2 a share. After a switch, an autoscaler may shrink v1.
-    fn ship(&mut self, index: usize) {
+    fn deploy(&mut self, index: usize) {
         let share = [1_000, 5_000, WHOLE, WHOLE][self.random.random_range(0..4)];
         let weights = [("v1", WHOLE - share), ("v2", share)]
             .into_iter()
@@ -164,29 +164,26 @@ impl System {
         }
     }
 
-    fn plant_fault(&mut self) {
+    fn inject_fault(&mut self) {
         let index = self.random.random_range(0..self.services.len());
         if self.services[index].fault.is_some() {
             return;
         }
 
         let service = self.registry.service(&self.services[index].name);
-        let is_unchanged = service
-            .expect("registered")
-            .last_change_of_weights()
-            .is_none();
-        let part = self.random.random_range(0.2..1.0);
+        let is_unchanged = service.expect("registered").last_weight_change().is_none();
+        let ratio = self.random.random_range(0.2..1.0);
         let fault = match self.random.random_range(0..10) {
-            0..=5 if is_unchanged => Fault::BadRelease(part),
+            0..=5 if is_unchanged => Fault::BadRelease(ratio),
             6 if is_unchanged => Fault::OverloadsDependencies,
-            0 | 1 | 7 => Fault::OldReleaseBreaks(part),
+            0 | 1 | 7 => Fault::OldReleaseBreaks(ratio),
             2 | 3 | 8 => Fault::LosesAllInstances,
-            _ => Fault::DatabaseFails(part),
+            _ => Fault::DatabaseFails(ratio),
         };
 
         self.services[index].fault = Some(fault);
         match fault {
-            Fault::BadRelease(_) | Fault::OverloadsDependencies => self.ship(index),
+            Fault::BadRelease(_) | Fault::OverloadsDependencies => self.deploy(index),
             Fault::LosesAllInstances => self.remove(index, |_| true),
             Fault::OldReleaseBreaks(_) | Fault::DatabaseFails(_) => {}
         }
@@ -255,7 +252,7 @@ impl System {
     pub(super) fn failures(&self) -> f64 {
         self.releases(&self.registry)
             .iter()
-            .map(|of_service| failed_part(of_service))
+            .map(|of_service| error_rate(of_service))
             .sum()
     }
 
@@ -280,7 +277,7 @@ impl System {
         apply(&mut registry, &command);
         self.releases(&registry)
             .iter()
-            .map(|of_service| failed_part(of_service))
+            .map(|of_service| error_rate(of_service))
             .sum()
     }
 
@@ -291,7 +288,7 @@ impl System {
             let dependencies_succeed: f64 = service
                 .dependencies
                 .iter()
-                .map(|dependency| 1.0 - failed_part(&all[*dependency]))
+                .map(|dependency| 1.0 - error_rate(&all[*dependency]))
                 .product();
             let busy = service.busy_instances * self.load_factor(registry, index);
 
@@ -302,15 +299,15 @@ impl System {
                 let share = f64::from(group.weight) / f64::from(sum);
                 let served = (group.members.len() as f64 / (share * busy)).min(1.0);
                 let faulty = match (service.fault, group.name.as_str()) {
-                    (Some(Fault::BadRelease(part)), "v2")
-                    | (Some(Fault::OldReleaseBreaks(part)), "v1")
-                    | (Some(Fault::DatabaseFails(part)), _) => part,
+                    (Some(Fault::BadRelease(ratio)), "v2")
+                    | (Some(Fault::OldReleaseBreaks(ratio)), "v1")
+                    | (Some(Fault::DatabaseFails(ratio)), _) => ratio,
                     _ => 0.0,
                 };
                 all[index].push(Release {
                     group: Some(group.name.clone()),
                     share,
-                    failed_part: 1.0 - served * (1.0 - faulty) * dependencies_succeed,
+                    error_rate: 1.0 - served * (1.0 - faulty) * dependencies_succeed,
                 });
             }
 
@@ -318,7 +315,7 @@ impl System {
                 all[index].push(Release {
                     group: None,
                     share: 1.0,
-                    failed_part: 1.0,
+                    error_rate: 1.0,
                 });
             }
         }
@@ -344,7 +341,7 @@ impl System {
 
     /// Lets 10 seconds pass. Returns what callers report about each service.
     fn record_period(&mut self) -> Vec<ServiceLoad> {
-        self.history.follow_switches(&self.registry, self.now_ms);
+        self.history.track_switches(&self.registry, self.now_ms);
         let period_ms = self.now_ms..self.now_ms + PERIOD_MS;
         self.now_ms = period_ms.end;
 
@@ -364,15 +361,15 @@ impl System {
             };
             for release in releases {
                 let requests = (self.requests * release.share) as u64;
-                let failed = self.draw(requests, release.failed_part);
+                let failed = self.draw(requests, release.error_rate);
                 let missed = self.draw(requests - failed, misses);
-                let of_release = Load {
+                let release_load = Load {
                     requests,
                     errors: failed + missed,
                     ambiguous_errors: missed,
                     ..Load::default()
                 };
-                load.groups.insert(release.group, of_release);
+                load.groups.insert(release.group, release_load);
             }
 
             self.history
@@ -383,9 +380,9 @@ impl System {
     }
 
     /// A number near `count * part`, with the variance of a binomial distribution.
-    fn draw(&mut self, count: u64, part: f64) -> u64 {
-        let mean = count as f64 * part;
-        let deviation = (mean * (1.0 - part)).max(0.0).sqrt();
+    fn draw(&mut self, count: u64, ratio: f64) -> u64 {
+        let mean = count as f64 * ratio;
+        let deviation = (mean * (1.0 - ratio)).max(0.0).sqrt();
         let noise: f64 = (0..3).map(|_| self.random.random_range(-1.0..1.0)).sum();
         ((mean + deviation * noise).round() as u64).min(count)
     }
@@ -410,21 +407,21 @@ impl System {
             }
         }
 
-        let mut described: Vec<_> = self
+        let mut description: Vec<_> = self
             .services
             .iter()
             .zip(&loads)
             .map(|(service, load)| self.describe(&service.name, load))
             .collect();
-        let incidents = Incidents::find(described.iter(), &failed_requests, self.now_ms);
-        for service in &mut described {
+        let incidents = Incidents::find(description.iter(), &failed_requests, self.now_ms);
+        for service in &mut description {
             incidents.explain(service, &self.registry, self.now_ms);
         }
 
-        described
+        description
             .into_iter()
             .flat_map(|service| service.alarms)
-            .filter(is_trouble)
+            .filter(is_health_alarm)
             .collect()
     }
 
@@ -433,7 +430,7 @@ impl System {
         let details = ServiceDetails {
             requests: EarlierRequests {
                 long: self.history.windows(service, self.now_ms),
-                raised: Vec::new(),
+                firing: Vec::new(),
             },
             stored: StoredState::read(&self.registry, name, self.now_ms),
             now_ms: self.now_ms,
@@ -447,10 +444,10 @@ impl System {
         };
         let callers = CallerFacts {
             count,
-            behind: &[],
+            lagging: &[],
             rejection: None,
         };
-        service_health::sum_up(routed(
+        service_health::summarize(routed(
             &service.view().expect("a route"),
             load,
             &details,
@@ -459,10 +456,10 @@ impl System {
     }
 }
 
-fn failed_part(releases: &[Release]) -> f64 {
+fn error_rate(releases: &[Release]) -> f64 {
     releases
         .iter()
-        .map(|release| release.share * release.failed_part)
+        .map(|release| release.share * release.error_rate)
         .sum()
 }
 

@@ -56,7 +56,7 @@ fn file_that_is_too_short_or_too_long_is_refused() {
     let file = file(b"some state");
     for length in 0..file.len() {
         let expected = if length < MAGIC.len() {
-            FormatError::Foreign
+            FormatError::BadMagic
         } else {
             FormatError::Damaged
         };
@@ -86,8 +86,8 @@ fn other_versions_and_other_files_have_different_errors() {
         Err(FormatError::Version { found: 2 })
     );
     let other = Bytes::from_static(b"redb and more of it, long enough to be anything");
-    assert_eq!(decode(&other), Err(FormatError::Foreign));
-    assert_eq!(decode(&Bytes::new()), Err(FormatError::Foreign));
+    assert_eq!(decode(&other), Err(FormatError::BadMagic));
+    assert_eq!(decode(&Bytes::new()), Err(FormatError::BadMagic));
 }
 
 #[test]

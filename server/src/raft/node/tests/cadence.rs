@@ -8,7 +8,7 @@ use trimtab_registry::instance::{METADATA_BYTES_MAX, METADATA_VALUE_BYTES_MAX, M
 use super::*;
 
 /// A registration that takes some 4 KiB.
-fn large(sequence: u64) -> Bytes {
+fn large_command(sequence: u64) -> Bytes {
     let mut command = register("catalog", &format!("i{sequence}"));
     let values = METADATA_BYTES_MAX / METADATA_VALUE_BYTES_MAX - 1;
     let value = || format!("{sequence:0>width$}", width = METADATA_VALUE_BYTES_MAX);
@@ -23,15 +23,15 @@ fn large(sequence: u64) -> Bytes {
 
 #[test]
 fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
-    const EVERY: u64 = 10;
+    const SNAPSHOT_COUNT: u64 = 10;
     const ROUNDS: u64 = 200;
-    let mut cluster = Cluster::new(1, EVERY, 0);
+    let mut cluster = Cluster::new(1, SNAPSHOT_COUNT, 0);
     cluster.elect(1);
     let mut taken = Vec::new();
     for round in 0..ROUNDS {
         let term = cluster.at(1).term();
-        let commands = (0..EVERY).map(|offset| {
-            let sequence = round * EVERY + offset + 1;
+        let commands = (0..SNAPSHOT_COUNT).map(|offset| {
+            let sequence = round * SNAPSHOT_COUNT + offset + 1;
             let incarnation = 101;
             (
                 ProposalId {
@@ -39,7 +39,7 @@ fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
                     sequence,
                     term,
                 },
-                large(sequence),
+                large_command(sequence),
             )
         });
         cluster.at(1).propose(commands.collect()).expect("it leads");
@@ -52,10 +52,16 @@ fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
     let bytes = cluster.at(1).snapshot_bytes();
     assert!(bytes > 3 << 20, "{bytes}");
     // Between two snapshots the number of instances grows by a quarter.
-    let few = taken.len() as u64 - 1;
-    assert!((4..ROUNDS / 4).contains(&few), "{few} snapshots: {taken:?}");
-    let last_gap = ROUNDS * EVERY - taken.last().expect("some");
-    assert!(last_gap * 4 <= ROUNDS * EVERY + 3 * EVERY, "{last_gap}");
+    let count = taken.len() as u64 - 1;
+    assert!(
+        (4..ROUNDS / 4).contains(&count),
+        "{count} snapshots: {taken:?}"
+    );
+    let last_gap = ROUNDS * SNAPSHOT_COUNT - taken.last().expect("some");
+    assert!(
+        last_gap * 4 <= ROUNDS * SNAPSHOT_COUNT + 3 * SNAPSHOT_COUNT,
+        "{last_gap}"
+    );
 }
 
 #[test]

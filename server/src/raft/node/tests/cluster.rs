@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::super::super::message;
 use super::super::super::testing;
 use super::*;
-use crate::raft::initial_state::{founding, joining};
+use crate::raft::initial_state::{bootstrap_state, join_state};
 use crate::raft::ready::AppliedProposal;
 use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
 use crate::raft::storage::records::{Identity, LogPosition};
@@ -27,11 +27,11 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn new(founders: u64) -> Self {
-        Self::of(founding(&testing::founders(founders)))
+    pub(super) fn new(initial_members: u64) -> Self {
+        Self::from_state(bootstrap_state(&testing::initial_members(initial_members)))
     }
 
-    pub(super) fn of(restored: Saved) -> Self {
+    pub(super) fn from_state(restored: PersistedState) -> Self {
         Self {
             hard_state: restored.hard_state,
             snapshot: restored.snapshot,
@@ -78,8 +78,8 @@ impl Disk {
         messages
     }
 
-    pub(super) fn restored(&self) -> Saved {
-        Saved {
+    pub(super) fn restored(&self) -> PersistedState {
+        PersistedState {
             hard_state: self.hard_state,
             snapshot: self.snapshot.clone(),
             base: self.base,
@@ -91,22 +91,22 @@ impl Disk {
 pub(super) struct TestMember {
     pub(super) replica: Replica,
     pub(super) disk: Disk,
-    pub(super) decided: Vec<AppliedProposal>,
+    pub(super) applied_proposals: Vec<AppliedProposal>,
     pub(super) reads: Vec<(u64, u64)>,
-    pub(super) restorations: usize,
+    pub(super) restores: usize,
     pub(super) role_changes: usize,
     pub(super) changed: Vec<(ProposalId, u64)>,
     /// The error with which it stopped.
-    pub(super) ended: Option<FatalError>,
+    pub(super) fatal: Option<FatalError>,
 }
 
 /// A cluster whose time advances only by [`Cluster::tick`].
 pub(super) struct Cluster {
     pub(super) configs: BTreeMap<u64, ReplicaConfig>,
     pub(super) members: BTreeMap<u64, TestMember>,
-    pub(super) on_the_way: VecDeque<Message>,
+    pub(super) in_flight: VecDeque<Message>,
     /// Pairs of sender and receiver between which messages are lost.
-    pub(super) cut: BTreeSet<(u64, u64)>,
+    pub(super) partitions: BTreeSet<(u64, u64)>,
 }
 
 impl Cluster {
@@ -114,8 +114,8 @@ impl Cluster {
         let mut cluster = Self {
             configs: BTreeMap::new(),
             members: BTreeMap::new(),
-            on_the_way: VecDeque::new(),
-            cut: BTreeSet::new(),
+            in_flight: VecDeque::new(),
+            partitions: BTreeSet::new(),
         };
         for id in 1..=size {
             let config = ReplicaConfig {
@@ -134,12 +134,12 @@ impl Cluster {
         let member = TestMember {
             replica,
             disk,
-            decided: Vec::new(),
+            applied_proposals: Vec::new(),
             reads: Vec::new(),
-            restorations: 0,
+            restores: 0,
             role_changes: 0,
             changed: Vec::new(),
-            ended: None,
+            fatal: None,
         };
         self.members.insert(id, member);
     }
@@ -152,7 +152,7 @@ impl Cluster {
             ..self.configs[&1].clone()
         };
         self.configs.insert(id, config);
-        self.start(id, Disk::of(joining()));
+        self.start(id, Disk::from_state(join_state()));
     }
 
     pub(super) fn restart(&mut self, id: u64) {
@@ -163,13 +163,13 @@ impl Cluster {
 
     pub(super) fn isolate(&mut self, id: u64) {
         for other in self.configs.keys().filter(|other| **other != id) {
-            self.cut.insert((id, *other));
-            self.cut.insert((*other, id));
+            self.partitions.insert((id, *other));
+            self.partitions.insert((*other, id));
         }
     }
 
     pub(super) fn heal(&mut self) {
-        self.cut.clear();
+        self.partitions.clear();
     }
 
     pub(super) fn at(&mut self, id: u64) -> &mut Replica {
@@ -189,7 +189,7 @@ impl Cluster {
             for id in ids {
                 self.work(id);
             }
-            let Some(message) = self.on_the_way.pop_front() else {
+            let Some(message) = self.in_flight.pop_front() else {
                 return true;
             };
             self.deliver(message);
@@ -199,33 +199,33 @@ impl Cluster {
 
     pub(super) fn work(&mut self, id: u64) {
         let member = self.members.get_mut(&id).expect("a member");
-        if member.ended.is_some() {
+        if member.fatal.is_some() {
             return;
         }
         while let Some(batch) = member.replica.next_batch() {
             // These messages are sent before the save, so they must not depend on it.
-            self.on_the_way.extend(member.disk.fill(batch.messages));
+            self.in_flight.extend(member.disk.fill(batch.messages));
             if let Some(save) = batch.save {
                 member.disk.save(save);
             }
             let after = member.disk.fill(batch.messages_after_save);
-            self.on_the_way.extend(after);
+            self.in_flight.extend(after);
             let effects = match member.replica.saved() {
                 Ok(effects) => effects,
                 Err(error) => {
-                    member.ended = Some(error);
+                    member.fatal = Some(error);
                     return;
                 }
             };
-            self.on_the_way.extend(member.disk.fill(effects.messages));
-            member.decided.extend(effects.decided);
+            self.in_flight.extend(member.disk.fill(effects.messages));
+            member.applied_proposals.extend(effects.applied_proposals);
             member.reads.extend(effects.reads);
-            member.restorations += usize::from(effects.restored);
+            member.restores += usize::from(effects.restored);
             member.role_changes += usize::from(effects.role_changed);
             member.changed.extend(effects.changed);
         }
         if member.replica.is_removed() {
-            self.say_farewell(id);
+            self.confirm_removal(id);
         }
         let member = self.members.get_mut(&id).expect("a member");
         if let Some(job) = member.replica.due_snapshot() {
@@ -238,30 +238,32 @@ impl Cluster {
     }
 
     /// Stops a removed replica if the others do not need its vote any more.
-    pub(super) fn say_farewell(&mut self, id: u64) {
+    pub(super) fn confirm_removal(&mut self, id: u64) {
         let disk_id = self.configs[&id].disk_id;
         let knows = |other: &u64| {
             let member = self
                 .members
                 .get(other)
-                .filter(|member| member.ended.is_none());
-            let is_cut = self.cut.contains(&(id, *other)) || self.cut.contains(&(*other, id));
-            !is_cut && member.is_some_and(|member| member.replica.membership().was_removed(disk_id))
+                .filter(|member| member.fatal.is_none());
+            let is_partitioned =
+                self.partitions.contains(&(id, *other)) || self.partitions.contains(&(*other, id));
+            !is_partitioned
+                && member.is_some_and(|member| member.replica.membership().was_removed(disk_id))
         };
         let mut removal = RemovalConfirmations::default();
         for from in self.members.keys().copied().filter(knows) {
             let replica = &self.members[&from].replica;
             let voters = replica.members().roles.voters.iter();
-            let word = RemovalNotice {
+            let notice = RemovalNotice {
                 from,
                 applied: replica.applied(),
                 voters: voters.map(|id| (*id, String::new())).collect(),
             };
-            removal.add(word, Duration::ZERO);
+            removal.add(notice, Duration::ZERO);
         }
         if removal.may_stop(Duration::ZERO) {
             let member = self.members.get_mut(&id).expect("a member");
-            member.ended = Some(FatalError::Removed { id });
+            member.fatal = Some(FatalError::Removed { id });
         }
     }
 
@@ -271,18 +273,18 @@ impl Cluster {
         let is_running = |id: u64| {
             self.members
                 .get(&id)
-                .is_some_and(|member| member.ended.is_none())
+                .is_some_and(|member| member.fatal.is_none())
         };
-        let arrives = !self.cut.contains(&(from, to)) && is_running(to);
+        let arrives = !self.partitions.contains(&(from, to)) && is_running(to);
         if arrives {
             message::check(&message).expect("is well formed");
             let disk_id = self.configs[&from].disk_id;
             match self.at(to).step(disk_id, message) {
                 // Ignored, as between processes: a replica that was away may
                 // not know yet which process has an id now.
-                Ok(()) | Err(StepError::Refused(MessageError::Impostor { .. })) => {}
+                Ok(()) | Err(StepError::Rejected(MessageError::SenderDiskMismatch { .. })) => {}
                 Err(StepError::Fatal(error @ FatalError::Diverged { .. })) => {
-                    self.members.get_mut(&to).expect("a member").ended = Some(error);
+                    self.members.get_mut(&to).expect("a member").fatal = Some(error);
                 }
                 Err(error) => panic!("not taken: {error}"),
             }
@@ -297,7 +299,7 @@ impl Cluster {
     pub(super) fn tick(&mut self, ticks: usize) {
         for _ in 0..ticks {
             let running = self.members.values_mut();
-            for member in running.filter(|member| member.ended.is_none()) {
+            for member in running.filter(|member| member.fatal.is_none()) {
                 member.replica.tick();
             }
             self.settle();
@@ -305,9 +307,9 @@ impl Cluster {
     }
 
     /// Ticks until one of `candidates` leads.
-    pub(super) fn tick_until_led_by(&mut self, candidates: &[u64]) -> u64 {
+    pub(super) fn wait_for_leader(&mut self, candidates: &[u64]) -> u64 {
         for _ in 0..TICKS_MAX {
-            let leader = candidates.iter().find(|id| self.leads(**id));
+            let leader = candidates.iter().find(|id| self.is_leader(**id));
             if let Some(leader) = leader {
                 return *leader;
             }
@@ -316,9 +318,9 @@ impl Cluster {
         panic!("none of {candidates:?} was elected");
     }
 
-    pub(super) fn leads(&self, id: u64) -> bool {
+    pub(super) fn is_leader(&self, id: u64) -> bool {
         let member = &self.members[&id];
-        member.ended.is_none() && member.replica.role() == Role::Leader
+        member.fatal.is_none() && member.replica.role() == Role::Leader
     }
 
     pub(super) fn elect(&mut self, id: u64) {
@@ -328,15 +330,15 @@ impl Cluster {
         assert_eq!(self.at(id).role(), Role::Leader);
     }
 
-    pub(super) fn propose(&mut self, id: u64, sequence: u64) -> Result<(), NotProposed> {
+    pub(super) fn propose(&mut self, id: u64, sequence: u64) -> Result<(), ProposalDropped> {
         let command = register("catalog", &format!("i{sequence}"));
         let bytes = encode_command(&command);
-        let mark = ProposalId {
+        let proposal_id = ProposalId {
             incarnation: self.configs[&id].incarnation,
             sequence,
             term: self.at(id).term(),
         };
-        self.at(id).propose(vec![(mark, bytes)])
+        self.at(id).propose(vec![(proposal_id, bytes)])
     }
 
     pub(super) fn propose_all(&mut self, id: u64, sequences: std::ops::RangeInclusive<u64>) {
@@ -347,12 +349,12 @@ impl Cluster {
     }
 
     /// Waits until all replicas know the commit index, and checks that their registries are equal.
-    pub(super) fn agree(&mut self) {
+    pub(super) fn assert_converged(&mut self) {
         self.tick(3);
         let mut members = self
             .members
             .values()
-            .filter(|member| member.ended.is_none());
+            .filter(|member| member.fatal.is_none());
         let first = members.next().expect("a member");
         let first = &first.replica;
         for member in members {

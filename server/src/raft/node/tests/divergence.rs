@@ -4,16 +4,16 @@
 use super::*;
 
 /// More ticks than a replica ignores a leader before it stops.
-const LONG: usize = 300;
+const MANY_TICKS: usize = 300;
 
 /// Replica 1 is isolated, and alone has 5 committed changes. Replica 2 leads the others. It was
 /// started from an old copy of its disk. With `reuses_term`, the copy is older than the election of
 /// replica 1, so both lead in the same term.
-fn after_a_loss(reuses_term: bool) -> Cluster {
+fn after_data_loss(reuses_term: bool) -> Cluster {
     let mut cluster = Cluster::new(3, 1_000, 100);
     if !reuses_term {
         cluster.elect(1);
-        cluster.agree();
+        cluster.assert_converged();
     }
     let copy = cluster.members[&2].disk.clone();
     cluster.isolate(3);
@@ -32,9 +32,9 @@ fn after_a_loss(reuses_term: bool) -> Cluster {
 
 fn diverged(cluster: &Cluster) -> Vec<u64> {
     let members = cluster.members.iter();
-    let ended =
-        members.filter(|(_, member)| matches!(member.ended, Some(FatalError::Diverged { .. })));
-    ended.map(|(id, _)| *id).collect()
+    let fatal =
+        members.filter(|(_, member)| matches!(member.fatal, Some(FatalError::Diverged { .. })));
+    fatal.map(|(id, _)| *id).collect()
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn only_the_replica_that_contradicts_the_majority_stops_and_it_keeps_its_entries
         for changes in [0, 2, 4, 5, 6, 20] {
             for restarts in [false, true] {
                 let case = format!("{reuses_term}, {changes}, {restarts}");
-                let mut cluster = after_a_loss(reuses_term);
+                let mut cluster = after_data_loss(reuses_term);
                 cluster.propose_all(2, 101..=100 + changes);
                 let entries = cluster.members[&1].disk.entries.clone();
                 if restarts {
@@ -53,12 +53,12 @@ fn only_the_replica_that_contradicts_the_majority_stops_and_it_keeps_its_entries
                     cluster.tick(30);
                 }
                 cluster.heal();
-                cluster.tick(LONG);
+                cluster.tick(MANY_TICKS);
                 assert_eq!(diverged(&cluster), [1], "{case}");
                 let kept = &cluster.members[&1].disk.entries;
                 assert!(kept.starts_with(&entries[..entries.len() - 1]), "{case}");
                 cluster.propose_all(2, 201..=201);
-                cluster.agree();
+                cluster.assert_converged();
             }
         }
     }
@@ -69,7 +69,7 @@ fn leader_that_contradicts_its_followers_stops_and_they_go_on() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.propose_all(1, 1..=3);
-    cluster.agree();
+    cluster.assert_converged();
     let other = Entry {
         index: cluster.at(1).applied(),
         ..Entry::default()
@@ -80,9 +80,9 @@ fn leader_that_contradicts_its_followers_stops_and_they_go_on() {
     assert_eq!(cluster.at(3).contradicted_by(), Some(1));
     cluster.tick(TICKS_MAX);
     assert_eq!(diverged(&cluster), [1]);
-    let leader = cluster.tick_until_led_by(&[2, 3]);
+    let leader = cluster.wait_for_leader(&[2, 3]);
     cluster.propose_all(leader, 4..=4);
-    cluster.agree();
+    cluster.assert_converged();
 }
 
 #[test]
@@ -93,8 +93,8 @@ fn hashes_agree_after_snapshots_and_restarts() {
     cluster.propose_all(1, 1..=35);
     cluster.restart(2);
     cluster.heal();
-    cluster.tick(LONG);
-    assert_eq!(cluster.members[&3].restorations, 1);
+    cluster.tick(MANY_TICKS);
+    assert_eq!(cluster.members[&3].restores, 1);
     let hashes = [1, 2, 3].map(|id| cluster.at(id).log_hashes.latest());
     assert_eq!(hashes, [hashes[0]; 3]);
     assert_ne!(hashes[0], 0);
@@ -105,12 +105,12 @@ fn follower_that_stores_nothing_is_reported_until_it_does() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.isolate(3);
-    cluster.tick(LONG);
+    cluster.tick(MANY_TICKS);
     assert_eq!(cluster.at(1).stuck_followers(), [0; 0], "it lacks nothing");
     cluster.propose_all(1, 1..=1);
     cluster.tick(100);
     assert_eq!(cluster.at(1).stuck_followers(), [0; 0]);
-    cluster.tick(LONG);
+    cluster.tick(MANY_TICKS);
     assert_eq!(cluster.at(1).stuck_followers(), [3]);
     cluster.heal();
     cluster.tick(10);

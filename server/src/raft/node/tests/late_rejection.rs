@@ -9,7 +9,7 @@ fn follower_catches_up(snapshot_count: u64) {
     let mut cluster = Cluster::new(3, snapshot_count, 0);
     cluster.elect(1);
     cluster.propose_all(1, 1..=20);
-    cluster.agree();
+    cluster.assert_converged();
 
     // Only a leader that probes a follower takes the hint of a rejection.
     cluster.at(1).report_unreachable(3);
@@ -37,7 +37,7 @@ fn follower_catches_up(snapshot_count: u64) {
     );
 
     cluster.propose_all(1, 21..=25);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(3), 25);
 }
 

@@ -34,19 +34,26 @@ fn remove(id: u64) -> Change {
 }
 
 impl Cluster {
-    fn ask(&mut self, leader: u64, change: &Change) -> Result<ChangeProposal, ChangeError> {
-        let mark = ProposalId {
+    fn propose_change(
+        &mut self,
+        leader: u64,
+        change: &Change,
+    ) -> Result<ChangeProposal, ChangeError> {
+        let proposal_id = ProposalId {
             incarnation: 7,
             sequence: 1,
             term: self.at(leader).term(),
         };
         self.at(leader)
-            .propose_change(mark, change, Record::default())
+            .propose_change(proposal_id, change, Record::default())
     }
 
     /// Makes a change and waits until it is complete.
     fn change(&mut self, leader: u64, change: &Change) {
-        assert_eq!(self.ask(leader, change), Ok(ChangeProposal::Appended));
+        assert_eq!(
+            self.propose_change(leader, change),
+            Ok(ChangeProposal::Appended)
+        );
         self.settle();
         self.tick(5);
         assert!(!self.at(leader).is_changing(), "{change:?}");
@@ -63,8 +70,8 @@ impl Cluster {
         self.at(at).roles().voters.clone()
     }
 
-    fn ended(&self, id: u64) -> Option<&FatalError> {
-        self.members[&id].ended.as_ref()
+    fn fatal(&self, id: u64) -> Option<&FatalError> {
+        self.members[&id].fatal.as_ref()
     }
 }
 
@@ -78,22 +85,24 @@ fn revoked_operator_cannot_change_members() {
         restore: false,
         change: trimtab_registry::command::Change::default(),
     });
-    let mark = ProposalId {
+    let proposal_id = ProposalId {
         incarnation: 7,
         sequence: 1,
         term: cluster.at(1).term(),
     };
-    let proposed = vec![(mark, encode_command(&revocation))];
+    let proposed = vec![(proposal_id, encode_command(&revocation))];
     cluster.at(1).propose(proposed).expect("it leads");
     cluster.settle();
     let record = Record {
         identity: ann.to_owned(),
         ..Record::default()
     };
-    let refused = cluster.at(1).propose_change(mark, &add(4, 14), record);
+    let rejected = cluster
+        .at(1)
+        .propose_change(proposal_id, &add(4, 14), record);
     assert!(
-        matches!(refused, Err(ChangeError::Revoked(_))),
-        "{refused:?}"
+        matches!(rejected, Err(ChangeError::Revoked(_))),
+        "{rejected:?}"
     );
 }
 
@@ -104,21 +113,21 @@ fn cluster_grows_from_one_to_three_replicas_with_equal_registries() {
     cluster.propose_all(1, 1..=5);
     for id in [2, 3] {
         cluster.learner(1, id);
-        assert_eq!(cluster.members[&id].restorations, 1);
+        assert_eq!(cluster.members[&id].restores, 1);
         cluster.change(1, &promote(id));
     }
     assert_eq!(cluster.voters(3), [1, 2, 3]);
     cluster.propose_all(1, 6..=7);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(3), 7);
     // Two of the three replicas are a quorum now.
     cluster.isolate(1);
-    let leader = cluster.tick_until_led_by(&[2, 3]);
+    let leader = cluster.wait_for_leader(&[2, 3]);
     cluster.propose_all(leader, 8..=8);
     assert_eq!(cluster.instances(leader), 8);
     // Only the caller that requested a change gets its result.
-    let marks = cluster.members[&1].changed.len();
-    assert_eq!(marks, 4);
+    let proposals = cluster.members[&1].changed.len();
+    assert_eq!(proposals, 4);
 }
 
 #[test]
@@ -131,7 +140,7 @@ fn learner_gets_entries_and_is_not_part_of_the_quorum() {
     assert_eq!(cluster.instances(1), 3);
     cluster.heal();
     cluster.tick(5);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.instances(4), 3);
     assert!(cluster.at(4).can_read());
     cluster.at(4).read_index(9);
@@ -153,13 +162,25 @@ fn second_change_of_members_is_refused_until_the_first_is_complete() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.join(4, 14);
-    assert_eq!(cluster.ask(1, &add(4, 14)), Ok(ChangeProposal::Appended));
-    assert_eq!(cluster.ask(1, &add(5, 15)), Err(ChangeError::InProgress));
+    assert_eq!(
+        cluster.propose_change(1, &add(4, 14)),
+        Ok(ChangeProposal::Appended)
+    );
+    assert_eq!(
+        cluster.propose_change(1, &add(5, 15)),
+        Err(ChangeError::InProgress)
+    );
     cluster.settle();
-    assert_eq!(cluster.ask(1, &add(4, 14)), Ok(ChangeProposal::Unchanged));
-    assert_eq!(cluster.ask(2, &add(5, 15)), Err(ChangeError::NotLeader));
+    assert_eq!(
+        cluster.propose_change(1, &add(4, 14)),
+        Ok(ChangeProposal::Unchanged)
+    );
+    assert_eq!(
+        cluster.propose_change(2, &add(5, 15)),
+        Err(ChangeError::NotLeader)
+    );
     cluster.tick(3);
-    cluster.agree();
+    cluster.assert_converged();
     assert!(cluster.at(1).membership().get(5).is_none());
 }
 
@@ -180,9 +201,12 @@ fn dead_voter_is_replaced_in_one_change_and_learns_of_it_later() {
     cluster.tick(40);
     assert_eq!(cluster.at(1).term(), term);
     assert_eq!(cluster.at(1).role(), Role::Leader);
-    assert_eq!(cluster.ask(1, &remove(3)), Ok(ChangeProposal::Unchanged));
     assert_eq!(
-        cluster.ask(1, &remove(9)),
+        cluster.propose_change(1, &remove(3)),
+        Ok(ChangeProposal::Unchanged)
+    );
+    assert_eq!(
+        cluster.propose_change(1, &remove(9)),
         Err(ChangeError::NotAMember { id: 9 })
     );
 }
@@ -195,11 +219,11 @@ fn removed_replica_stops_when_it_learns_of_the_removal() {
     // The leaving voter takes part in the joint configuration, so it learns of the change.
     cluster.change(1, &replace(3, 4));
     cluster.propose_all(1, 1..=2);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.voters(2), [1, 2, 4]);
-    if let Some(ended) = cluster.ended(3) {
-        assert_eq!(*ended, FatalError::Removed { id: 3 });
-        assert!(ended.to_string().contains("trimtab cluster readmit 3"));
+    if let Some(fatal) = cluster.fatal(3) {
+        assert_eq!(*fatal, FatalError::Removed { id: 3 });
+        assert!(fatal.to_string().contains("trimtab cluster readmit 3"));
     }
 }
 
@@ -211,28 +235,31 @@ fn next_leader_ends_a_joint_configuration() {
         let mut cluster = Cluster::new(3, 1 + (deliveries as u64 % 2) * 50, 5);
         cluster.elect(1);
         cluster.learner(1, 4);
-        assert_eq!(cluster.ask(1, &replace(3, 4)), Ok(ChangeProposal::Appended));
+        assert_eq!(
+            cluster.propose_change(1, &replace(3, 4)),
+            Ok(ChangeProposal::Appended)
+        );
         cluster.deliver_some(deliveries);
         joint += usize::from(!cluster.at(1).roles().voters_outgoing.is_empty());
         cluster.isolate(1);
         cluster.settle();
-        let leader = cluster.tick_until_led_by(&[2, 3, 4]);
+        let leader = cluster.wait_for_leader(&[2, 3, 4]);
         // The leader restarts from its disk.
         cluster.restart(leader);
-        let leader = cluster.tick_until_led_by(&[2, 3, 4]);
+        let leader = cluster.wait_for_leader(&[2, 3, 4]);
         cluster.propose_all(leader, 1..=1);
         cluster.tick(5);
         assert!(!cluster.at(leader).is_changing(), "{deliveries}");
         cluster.heal();
         cluster.tick(30);
-        let leader = cluster.tick_until_led_by(&[1, 2, 3, 4]);
+        let leader = cluster.wait_for_leader(&[1, 2, 3, 4]);
         cluster.propose_all(leader, 2..=2);
         cluster.tick(5);
         let voters = cluster.voters(leader);
         assert!(voters == [1, 2, 3] || voters == [1, 2, 4], "{voters:?}");
         for id in voters {
             assert_eq!(cluster.instances(id), 2, "{deliveries}");
-            assert_eq!(cluster.ended(id), None);
+            assert_eq!(cluster.fatal(id), None);
         }
     }
     assert!(joint > 0, "no crash fell into the state in between");
@@ -242,12 +269,15 @@ fn next_leader_ends_a_joint_configuration() {
 fn removed_leader_stops_and_the_others_continue() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
-    assert_eq!(cluster.ask(1, &remove(2)), Ok(ChangeProposal::Appended));
+    assert_eq!(
+        cluster.propose_change(1, &remove(2)),
+        Ok(ChangeProposal::Appended)
+    );
     cluster.work(1);
     // Replica 2 receives the entry that removes it, and becomes leader before that entry is
     // applied.
     cluster.isolate(1);
-    cluster.cut.remove(&(1, 2));
+    cluster.partitions.remove(&(1, 2));
     cluster.deliver_some(4);
     cluster.isolate(1);
     for _ in 0..TICKS_MAX {
@@ -258,13 +288,13 @@ fn removed_leader_stops_and_the_others_continue() {
     }
     // If replica 3 failed now, replica 1 could not be elected without replica 2.
     assert!(cluster.at(2).is_removed());
-    assert_eq!(cluster.ended(2), None);
+    assert_eq!(cluster.fatal(2), None);
     cluster.heal();
     cluster.tick(60);
-    assert_eq!(cluster.ended(2), Some(&FatalError::Removed { id: 2 }));
-    let leader = cluster.tick_until_led_by(&[1, 3]);
+    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: 2 }));
+    let leader = cluster.wait_for_leader(&[1, 3]);
     cluster.propose_all(leader, 1..=1);
-    cluster.agree();
+    cluster.assert_converged();
     assert_eq!(cluster.voters(leader), [1, 3]);
 }
 
@@ -273,19 +303,22 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
     let mut cluster = Cluster::new(2, 1_000, 100);
     cluster.elect(2);
     cluster.learner(2, 3);
-    assert_eq!(cluster.ask(2, &replace(1, 3)), Ok(ChangeProposal::Appended));
+    assert_eq!(
+        cluster.propose_change(2, &replace(1, 3)),
+        Ok(ChangeProposal::Appended)
+    );
     while cluster.at(2).roles().voters_outgoing.is_empty() {
         cluster.deliver_some(1);
     }
     // All replicas have the entry that ends the change, and none learns that it is committed.
-    cluster.cut.insert((3, 2));
+    cluster.partitions.insert((3, 2));
     cluster.tick(3);
     cluster.heal();
     // Replica 1, which is being removed, becomes leader and completes the change.
-    let resignation = cluster.at(2).resignation().expect("it leads");
+    let timeout_now = cluster.at(2).timeout_now().expect("it leads");
     let to_first = Message {
         to: 1,
-        ..resignation
+        ..timeout_now
     };
     cluster.at(1).step(12, to_first).expect("is taken");
     for _ in 0..DELIVERIES_MAX {
@@ -299,15 +332,15 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
         assert!(!cluster.at(id).membership().was_removed(11), "{id}");
     }
     // Its last messages are lost, and all replicas restart from their disks.
-    cluster.on_the_way.clear();
+    cluster.in_flight.clear();
     for id in [1, 2, 3] {
         cluster.restart(id);
     }
-    let leader = cluster.tick_until_led_by(&[2, 3]);
+    let leader = cluster.wait_for_leader(&[2, 3]);
     cluster.propose_all(leader, 1..=1);
     cluster.tick(5);
     assert_eq!(cluster.voters(leader), [2, 3]);
-    assert_eq!(cluster.ended(1), Some(&FatalError::Removed { id: 1 }));
+    assert_eq!(cluster.fatal(1), Some(&FatalError::Removed { id: 1 }));
 }
 
 #[test]
@@ -316,22 +349,28 @@ fn completed_change_of_members_survives_the_loss_of_the_leader() {
     cluster.elect(1);
     cluster.learner(1, 3);
     let before = cluster.members[&1].changed.len();
-    assert_eq!(cluster.ask(1, &promote(3)), Ok(ChangeProposal::Appended));
+    assert_eq!(
+        cluster.propose_change(1, &promote(3)),
+        Ok(ChangeProposal::Appended)
+    );
     for _ in 0..DELIVERIES_MAX {
         if cluster.members[&1].changed.len() > before {
             break;
         }
-        assert_eq!(cluster.ask(1, &remove(3)), Err(ChangeError::InProgress));
+        assert_eq!(
+            cluster.propose_change(1, &remove(3)),
+            Err(ChangeError::InProgress)
+        );
         cluster.deliver_some(1);
     }
     assert_eq!(cluster.voters(1), [1, 2, 3]);
     // The leader is lost with its disk and its last messages.
     cluster.isolate(1);
-    cluster.on_the_way.clear();
+    cluster.in_flight.clear();
     for id in [2, 3] {
         cluster.restart(id);
     }
-    let leader = cluster.tick_until_led_by(&[2, 3]);
+    let leader = cluster.wait_for_leader(&[2, 3]);
     assert_eq!(cluster.voters(leader), [1, 2, 3]);
 }
 
@@ -351,11 +390,11 @@ fn returning_replica_follows_a_leader_with_a_reused_id() {
         .at(1)
         .transfer_leadership(Some(2))
         .expect("has it all");
-    cluster.tick_until_led_by(&[2]);
+    cluster.wait_for_leader(&[2]);
     cluster.propose_all(2, 1..=2);
     cluster.heal();
     cluster.tick(30);
-    assert!(cluster.leads(2), "nothing is wrong with it");
+    assert!(cluster.is_leader(2), "nothing is wrong with it");
     assert_eq!(cluster.instances(4), 2);
     assert_eq!(
         cluster
@@ -384,7 +423,7 @@ fn returning_replica_votes_for_a_candidate_with_a_reused_id() {
     cluster.heal();
     cluster.isolate(1);
     cluster.isolate(4);
-    let leader = cluster.tick_until_led_by(&[2, 3]);
+    let leader = cluster.wait_for_leader(&[2, 3]);
     assert_eq!(leader, 2);
     cluster.propose_all(2, 1..=1);
     cluster.tick(5);
@@ -395,12 +434,15 @@ fn returning_replica_votes_for_a_candidate_with_a_reused_id() {
 fn last_voter_knows_of_a_removal_before_the_removed_replica_does() {
     let mut cluster = Cluster::new(2, 1_000, 100);
     cluster.elect(1);
-    assert_eq!(cluster.ask(1, &remove(2)), Ok(ChangeProposal::Appended));
+    assert_eq!(
+        cluster.propose_change(1, &remove(2)),
+        Ok(ChangeProposal::Appended)
+    );
     cluster.settle();
-    assert_eq!(cluster.ended(2), Some(&FatalError::Removed { id: 2 }));
+    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: 2 }));
     // It must not need the vote of the removed replica.
     cluster.restart(1);
-    cluster.tick_until_led_by(&[1]);
+    cluster.wait_for_leader(&[1]);
     assert_eq!(cluster.voters(1), [1]);
 }
 
@@ -421,27 +463,29 @@ fn reused_id_with_new_disk_is_accepted() {
     cluster.join(3, 33);
     cluster.heal();
     assert_eq!(
-        cluster.ask(1, &add(3, 33)),
-        Err(ChangeError::OtherDisk { id: 3 })
+        cluster.propose_change(1, &add(3, 33)),
+        Err(ChangeError::DiskMismatch { id: 3 })
     );
-    let refused = cluster.at(1).step(33, stale.clone());
-    let Err(StepError::Refused(MessageError::Impostor { from: 3, .. })) = refused else {
-        panic!("{refused:?}");
+    let rejected = cluster.at(1).step(33, stale.clone());
+    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: 3, .. })) = rejected
+    else {
+        panic!("{rejected:?}");
     };
     cluster.change(1, &remove(3));
     assert_eq!(
-        cluster.ask(1, &add(3, 13)),
+        cluster.propose_change(1, &add(3, 13)),
         Err(ChangeError::DiskRemoved { id: 3 })
     );
     cluster.change(1, &add(3, 33));
-    let refused = cluster.at(1).step(13, stale);
-    let Err(StepError::Refused(MessageError::Impostor { from: 3, .. })) = refused else {
-        panic!("{refused:?}");
+    let rejected = cluster.at(1).step(13, stale);
+    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: 3, .. })) = rejected
+    else {
+        panic!("{rejected:?}");
     };
     cluster.tick(5);
     cluster.change(1, &promote(3));
-    cluster.agree();
-    assert_eq!(cluster.ended(3), None);
+    cluster.assert_converged();
+    assert_eq!(cluster.fatal(3), None);
     assert_eq!(cluster.instances(3), 15);
     assert_eq!(cluster.voters(3), [1, 2, 3]);
 }
@@ -451,36 +495,44 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.tick(3);
-    let refused = [
-        (add(2, 99), ChangeError::OtherDisk { id: 2 }),
+    let rejected = [
+        (add(2, 99), ChangeError::DiskMismatch { id: 2 }),
         (add(4, 12), ChangeError::DiskTaken { id: 4, other: 2 }),
         (promote(9), ChangeError::NotAMember { id: 9 }),
-        (remove(1), ChangeError::Leads { id: 1 }),
+        (remove(1), ChangeError::IsLeader { id: 1 }),
     ];
-    for (change, error) in refused {
-        assert_eq!(cluster.ask(1, &change), Err(error));
+    for (change, error) in rejected {
+        assert_eq!(cluster.propose_change(1, &change), Err(error));
     }
-    assert_eq!(cluster.ask(1, &promote(2)), Ok(ChangeProposal::Unchanged));
+    assert_eq!(
+        cluster.propose_change(1, &promote(2)),
+        Ok(ChangeProposal::Unchanged)
+    );
     let address = "replica-2:1".to_owned();
     let member = Member {
         address: address.clone(),
         disk_id: 77,
     };
-    let taken = cluster.ask(1, &Change::Add { id: 4, member });
+    let taken = cluster.propose_change(1, &Change::Add { id: 4, member });
     let (id, other) = (4, 2);
     assert_eq!(taken, Err(ChangeError::AddressTaken { id, address, other }));
 
     cluster.isolate(2);
     cluster.tick(25);
-    let lost = cluster.ask(1, &remove(3)).expect_err("1 alone of two");
+    let lost = cluster
+        .propose_change(1, &remove(3))
+        .expect_err("1 alone of two");
     assert!(lost.to_string().contains("replica 2"), "{lost}");
-    let insisted = Change::Remove { id: 3, force: true };
-    assert_eq!(cluster.ask(1, &insisted), Ok(ChangeProposal::Appended));
+    let forced = Change::Remove { id: 3, force: true };
+    assert_eq!(
+        cluster.propose_change(1, &forced),
+        Ok(ChangeProposal::Appended)
+    );
 
     let mut alone = Cluster::new(1, 1_000, 100);
     alone.elect(1);
     assert_eq!(
-        alone.ask(1, &remove(1)),
+        alone.propose_change(1, &remove(1)),
         Err(ChangeError::LastVoter { id: 1 })
     );
 }
@@ -492,7 +544,9 @@ fn learner_is_promoted_only_when_it_has_caught_up_and_is_active() {
     cluster.learner(1, 2);
     cluster.isolate(2);
     cluster.propose_all(1, 1..=1_100);
-    let behind = cluster.ask(1, &promote(2)).expect_err("it lacks 1,100");
+    let behind = cluster
+        .propose_change(1, &promote(2))
+        .expect_err("it lacks 1,100");
     let ChangeError::Behind { id: 2, behind } = behind else {
         panic!("{behind:?}");
     };
@@ -502,8 +556,8 @@ fn learner_is_promoted_only_when_it_has_caught_up_and_is_active() {
     cluster.isolate(2);
     cluster.tick(25);
     assert_eq!(
-        cluster.ask(1, &promote(2)),
-        Err(ChangeError::NoAnswer { id: 2 })
+        cluster.propose_change(1, &promote(2)),
+        Err(ChangeError::Unresponsive { id: 2 })
     );
     cluster.heal();
     cluster.tick(5);
@@ -516,8 +570,8 @@ fn leadership_is_transferred_to_the_named_voter_and_never_to_a_learner() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.learner(1, 4);
-    let refused = cluster.at(1).transfer_leadership(Some(4));
-    assert_eq!(refused, Err(LeaderTransferError::NotAVoter { id: 4 }));
+    let rejected = cluster.at(1).transfer_leadership(Some(4));
+    assert_eq!(rejected, Err(LeaderTransferError::NotAVoter { id: 4 }));
     assert_eq!(cluster.at(1).transfer_leadership(Some(1)), Ok(()));
     assert_eq!(cluster.at(1).transfer_leadership(Some(3)), Ok(()));
     cluster.settle();
@@ -526,6 +580,6 @@ fn leadership_is_transferred_to_the_named_voter_and_never_to_a_learner() {
     let mut pair = Cluster::new(1, 1_000, 100);
     pair.elect(1);
     pair.learner(1, 2);
-    let nobody = pair.at(1).transfer_leadership(None);
-    assert_eq!(nobody, Err(LeaderTransferError::NoSuccessor));
+    let result = pair.at(1).transfer_leadership(None);
+    assert_eq!(result, Err(LeaderTransferError::NoSuccessor));
 }

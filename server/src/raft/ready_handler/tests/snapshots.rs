@@ -7,7 +7,7 @@ use super::super::super::snapshot::SnapshotTask;
 use super::*;
 
 /// A registration of nearly 4 KiB.
-fn heavy(number: usize) -> Command {
+fn large_command(number: usize) -> Command {
     let mut command = register("catalog", &format!("i{number}"));
     if let Command::Register(register) = &mut command {
         let pairs = (0..7).map(|pair| (format!("k{pair}"), format!("{number:0500}")));
@@ -16,80 +16,80 @@ fn heavy(number: usize) -> Command {
     command
 }
 
-fn propose_all(engine: &mut TestEngine, numbers: std::ops::Range<usize>) {
-    let (inputs, answers): (Vec<_>, Vec<_>) = numbers
+fn propose_all(handler: &mut TestHandler, numbers: std::ops::Range<usize>) {
+    let (inputs, responses): (Vec<_>, Vec<_>) = numbers
         .map(|number| {
-            let (reply, answer) = oneshot::channel();
-            let command = encode_command(&heavy(number));
-            (Input::Propose(vec![(command, reply)]), answer)
+            let (reply, response) = oneshot::channel();
+            let command = encode_command(&large_command(number));
+            (Input::Propose(vec![(command, reply)]), response)
         })
         .unzip();
-    engine.round(inputs, 0).expect("works");
-    for mut answer in answers {
-        let answer = answer.try_recv().expect("is answered");
-        assert!(answer.expect("is applied").result.is_ok());
+    handler.round(inputs, 0).expect("works");
+    for mut response in responses {
+        let response = response.try_recv().expect("is answered");
+        assert!(response.expect("is applied").result.is_ok());
     }
 }
 
 /// A single replica with some megabytes of state, and the task that writes its snapshot.
-fn with_task(disk: &Disk) -> (TestEngine, SnapshotTask) {
-    let mut engine = engine_with(disk, 1, 1, 700);
+fn with_task(disk: &Disk) -> (TestHandler, SnapshotTask) {
+    let mut handler = handler_with(disk, 1, 1, 700);
     for start in (0..800).step_by(200) {
-        propose_all(&mut engine, start..start + 200);
+        propose_all(&mut handler, start..start + 200);
     }
-    let task = engine.due_snapshot_task().expect("is due");
-    assert!(engine.due_snapshot_task().is_none(), "one at a time");
-    (engine, task)
+    let task = handler.due_snapshot_task().expect("is due");
+    assert!(handler.due_snapshot_task().is_none(), "one at a time");
+    (handler, task)
 }
 
 #[test]
 fn writes_go_on_while_snapshot_is_written() {
     let disk = Disk::default();
-    let (mut engine, task) = with_task(&disk);
-    let index = engine.status().applied;
-    propose_all(&mut engine, 800..820);
+    let (mut handler, task) = with_task(&disk);
+    let index = handler.status().applied;
+    propose_all(&mut handler, 800..820);
     let done = task.run();
-    propose_all(&mut engine, 820..830);
-    assert_eq!(engine.status().snapshot_index, 1);
-    engine.round([Input::Snapshot(done)], 0).expect("works");
-    let status = engine.status();
+    propose_all(&mut handler, 820..830);
+    assert_eq!(handler.status().snapshot_index, 1);
+    handler.round([Input::Snapshot(done)], 0).expect("works");
+    let status = handler.status();
     assert_eq!(status.snapshot_index, index);
     assert!(status.snapshot_bytes > 2 << 20);
-    let saved = engine.parts().store.load().expect("loads");
+    let saved = handler.parts().store.load().expect("loads");
     let saved = saved.expect("is there");
     assert_eq!(saved.base.index, index - 10, "some are kept before it");
     let last = saved.entries.last().map(|entry| entry.index);
     assert_eq!(last, Some(status.applied));
-    assert!(engine.due_snapshot_task().is_none(), "few entries since");
+    assert!(handler.due_snapshot_task().is_none(), "few entries since");
 }
 
 #[test]
 fn disk_failure_during_a_snapshot_only_ends_the_attempt() {
     for is_written_before in [false, true] {
         let disk = Disk::default();
-        let (mut engine, task) = with_task(&disk);
+        let (mut handler, task) = with_task(&disk);
         let mut task = Some(task);
         let mut run = || task.take().map(|task| Input::Snapshot(task.run()));
         let written = is_written_before.then(&mut run).flatten();
         set_broken(&disk, true);
-        let command = encode_command(&heavy(900));
-        let (reply, _answer) = oneshot::channel();
+        let command = encode_command(&large_command(900));
+        let (reply, _response) = oneshot::channel();
         let propose = Input::Propose(vec![(command, reply)]);
-        engine.round([propose], 0).expect("works");
-        assert!(engine.status().halted.is_some());
+        handler.round([propose], 0).expect("works");
+        assert!(handler.status().halted.is_some());
         let late = written.or_else(run);
         set_broken(&disk, false);
         for _ in 0..20 {
-            engine.round([], 1).expect("works");
+            handler.round([], 1).expect("works");
         }
-        assert_eq!(engine.status().role, Role::Leader);
+        assert_eq!(handler.status().role, Role::Leader);
         // The next attempt succeeds, and the result of the first is ignored.
-        let task = engine.due_snapshot_task().expect("is due again");
-        engine.round(late, 0).expect("works");
-        assert_eq!(engine.status().snapshot_index, 1);
-        engine
+        let task = handler.due_snapshot_task().expect("is due again");
+        handler.round(late, 0).expect("works");
+        assert_eq!(handler.status().snapshot_index, 1);
+        handler
             .round([Input::Snapshot(task.run())], 0)
             .expect("works");
-        assert!(engine.status().snapshot_index > 700);
+        assert!(handler.status().snapshot_index > 700);
     }
 }

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::raft::storage::framing::UNUSED;
 use crate::raft::storage::salvage::salvage;
-use crate::raft::storage::torn_records::UNUSED;
 
 type Image = BTreeMap<String, Vec<u8>>;
 
 /// The files of a directory with several segments.
-fn whole() -> Image {
+fn intact() -> Image {
     let disk = Disk::default();
-    let storage = begun(open_on(&disk).expect("opens"));
+    let storage = populate(open_on(&disk).expect("opens"));
     drop(storage);
     let files = disk.files();
     assert!(files.len() >= 3, "{:?}", files.keys());
@@ -19,17 +19,17 @@ fn whole() -> Image {
 }
 
 /// Whether a replica refuses to start on these files. If it starts, nothing may be missing.
-fn is_refused(files: Image, how: &str) -> bool {
+fn is_rejected(files: Image, case: &str) -> bool {
     let disk = Disk::default();
     disk.replace(files.clone());
     match open_on(&disk).and_then(|storage| storage.load()) {
         Ok(saved) => {
-            assert_eq!(saved, Some(expected()), "{how}");
+            assert_eq!(saved, Some(expected()), "{case}");
             false
         }
         Err(error) => {
-            assert!(!error.is_transient(), "{how}: {error}");
-            assert!(disk.files() == files, "{how}: the files were changed");
+            assert!(!error.is_transient(), "{case}: {error}");
+            assert!(disk.files() == files, "{case}: the files were changed");
             true
         }
     }
@@ -37,36 +37,36 @@ fn is_refused(files: Image, how: &str) -> bool {
 
 #[test]
 fn any_changed_byte_is_detected_or_harmless() {
-    let whole = whole();
-    let mut refused = 0;
-    for (name, bytes) in &whole {
+    let intact = intact();
+    let mut rejected = 0;
+    for (name, bytes) in &intact {
         for at in (0..bytes.len())
             .filter(|at| ![0, UNUSED].contains(&bytes[*at]))
             .step_by(3)
         {
-            let mut files = whole.clone();
+            let mut files = intact.clone();
             files.insert(name.clone(), {
                 let mut changed = bytes.clone();
                 changed[at] ^= 0x10;
                 changed
             });
-            refused += u32::from(is_refused(files, &format!("byte {at} of {name}")));
+            rejected += u32::from(is_rejected(files, &format!("byte {at} of {name}")));
         }
     }
-    assert!(refused > 500, "{refused}");
+    assert!(rejected > 500, "{rejected}");
 }
 
 #[test]
 fn file_that_is_missing_or_cut_short_is_noticed() {
-    let whole = whole();
-    for (name, bytes) in &whole {
-        let mut files = whole.clone();
+    let intact = intact();
+    for (name, bytes) in &intact {
+        let mut files = intact.clone();
         files.remove(name);
-        assert!(is_refused(files, &format!("without {name}")));
+        assert!(is_rejected(files, &format!("without {name}")));
         for length in (0..bytes.len()).step_by(256) {
-            let mut files = whole.clone();
+            let mut files = intact.clone();
             files.insert(name.clone(), bytes[..length].to_vec());
-            assert!(is_refused(files, &format!("{length} bytes of {name}")));
+            assert!(is_rejected(files, &format!("{length} bytes of {name}")));
         }
     }
 }
@@ -74,7 +74,7 @@ fn file_that_is_missing_or_cut_short_is_noticed() {
 #[test]
 fn error_for_damage_names_the_place_and_the_next_step() {
     let disk = Disk::default();
-    drop(begun(open_on(&disk).expect("opens")));
+    drop(populate(open_on(&disk).expect("opens")));
     let mut files = disk.files();
     let (name, newest) = files
         .iter_mut()
@@ -83,18 +83,21 @@ fn error_for_damage_names_the_place_and_the_next_step() {
     newest[700] ^= 1;
     let name = name.clone();
     disk.replace(files);
-    let told = open_on(&disk).expect_err("is damaged").to_string();
+    let message = open_on(&disk).expect_err("is damaged").to_string();
     assert!(
-        told.starts_with(&format!("a disk/{name} is damaged (at byte 512: ")),
-        "{told}"
+        message.starts_with(&format!("a disk/{name} is damaged (at byte 512: ")),
+        "{message}"
     );
-    assert!(told.contains("run `trimtab cluster readmit ID`"), "{told}");
+    assert!(
+        message.contains("run `trimtab cluster readmit ID`"),
+        "{message}"
+    );
 }
 
 #[test]
 fn any_damaged_record_is_salvaged_completely_only_if_the_snapshot_covers_it() {
     let directory = tempfile::tempdir().expect("tempdir");
-    let mut storage = founded(directory.path());
+    let mut storage = bootstrapped(directory.path());
     let file = storage.snapshot_files().write(&snapshot(5, 2, 10));
     let base = LogPosition { index: 3, term: 2 };
     let compacted = storage.compact(file.expect("writes"), base, &hard_state(2, 5));
@@ -102,9 +105,9 @@ fn any_damaged_record_is_salvaged_completely_only_if_the_snapshot_covers_it() {
     drop(storage);
     // Its sectors: the head, a round without entries, the entries 2 to 9, and the end.
     let older = directory.path().join("00000002.wal");
-    let whole = std::fs::read(&older).expect("reads");
+    let intact = std::fs::read(&older).expect("reads");
     for sector in 0..=10_u64 {
-        let mut changed = whole.clone();
+        let mut changed = intact.clone();
         changed[sector as usize * 512 + 14] ^= 1;
         std::fs::write(&older, changed).expect("writes");
         assert!(read_stopped(directory.path()).is_err());
@@ -118,20 +121,20 @@ fn any_damaged_record_is_salvaged_completely_only_if_the_snapshot_covers_it() {
 
 #[test]
 fn directory_without_log_is_not_taken_for_new() {
-    let files: Image = whole()
+    let files: Image = intact()
         .into_iter()
         .filter(|(name, _)| !name.ends_with(".wal"))
         .collect();
     let disk = Disk::default();
     disk.replace(files);
-    let refused = open_on(&disk).expect_err("is not new");
-    assert!(matches!(refused, StorageError::NoLog { .. }), "{refused}");
+    let rejected = open_on(&disk).expect_err("is not new");
+    assert!(matches!(rejected, StorageError::NoLog { .. }), "{rejected}");
 }
 
 #[test]
 fn reading_stopped_replica_changes_nothing() {
     let directory = tempfile::tempdir().expect("tempdir");
-    drop(founded(directory.path()));
+    drop(bootstrapped(directory.path()));
     let files = || -> Image {
         let files = std::fs::read_dir(directory.path()).expect("reads");
         let files = files.map(|file| file.expect("reads").path());

@@ -48,12 +48,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..40)
 }
 
-fn last_index(saved: &Saved) -> u64 {
+fn last_index(saved: &PersistedState) -> u64 {
     saved.base.index + saved.entries.len() as u64
 }
 
 /// The expected state after an action.
-fn after(action: &Action, before: &Saved) -> Saved {
+fn after(action: &Action, before: &PersistedState) -> PersistedState {
     let mut saved = before.clone();
     let last = last_index(before);
     match *action {
@@ -91,7 +91,7 @@ fn after(action: &Action, before: &Saved) -> Saved {
     saved
 }
 
-fn act(storage: &mut Storage, action: &Action, after: &Saved) -> Result<(), StorageError> {
+fn act(storage: &mut Storage, action: &Action, after: &PersistedState) -> Result<(), StorageError> {
     let state = &after.hard_state;
     match action {
         Action::Append { count, .. } => {
@@ -114,7 +114,7 @@ proptest! {
     #[test]
     fn saved_round_is_complete_or_absent_after_a_crash(steps in steps(), at in any::<Index>()) {
         let disk = Disk::default();
-        let mut storage = begun(open_on(&disk).expect("opens"));
+        let mut storage = populate(open_on(&disk).expect("opens"));
         let mut saved = loaded(&storage);
         for step in &steps {
             // The replica never takes the same snapshot twice.
@@ -130,13 +130,13 @@ proptest! {
             if step.fails_after.is_some() && step.is_power_loss {
                 let mut kept = step.is_kept.iter().cycle().skip(at.index(step.is_kept.len()));
                 disk.crash(|| kept.next().copied().unwrap_or_default());
-                disk.repair();
+                disk.heal();
                 storage = open_on(&disk).expect("is not damaged");
             } else if done.is_err() {
-                disk.repair();
+                disk.heal();
                 storage.reopen().expect("is not damaged");
             }
-            disk.repair();
+            disk.heal();
             let found = loaded(&storage);
             prop_assert!(found == after || found == saved && done.is_err(), "{:?}", step);
             saved = found;

@@ -11,7 +11,7 @@ use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
 use trimtab_proto::xds::v1::{LuaPerRoute, Route};
 
 use super::Host;
-use crate::adapters::xds::names::{self, Chosen};
+use crate::adapters::xds::names::{self, RoutedBy};
 use crate::adapters::xds::request_stats::config::FILTER;
 use crate::adapters::xds::resources::listeners::to_struct;
 use crate::adapters::xds::resources::{LUA_PER_ROUTE, matchers};
@@ -57,7 +57,7 @@ fn enable(route: &mut Route, host: Host<'_>) {
         .flat_map(|split| &mut split.clusters);
     for cluster in clusters {
         if let Some((_, group)) = names::group(&cluster.name)
-            && names::chosen(&cluster.name) == Chosen::ByWeight
+            && names::routed_by(&cluster.name) == RoutedBy::Weight
         {
             let context = json!({ "canary": canary.as_str(), "is_canary": group == *canary });
             cluster.typed_per_filter_config = config(&context);

@@ -28,13 +28,13 @@ fn internal(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> Virtual
     let mut internal = with_settings(service_host(host), host, edge);
     let names = ["", ".svc", ".svc.*"].map(|end| format!("{}.{namespace}{end}", host.service));
     internal.domains.extend(names);
-    internal.routes.insert(0, refuse_ingress());
+    internal.routes.insert(0, reject_ingress());
     internal
 }
 
 /// A visitor chooses the `Host` header. The answer is the same for internal and for unknown hosts,
 /// so that it does not show which services exist.
-fn refuse_ingress() -> Route {
+fn reject_ingress() -> Route {
     let is_present = HeaderMatchSpecifier::PresentMatch(true);
     direct_response(
         matchers::header(matchers::INGRESS_HEADER, is_present),
@@ -87,7 +87,7 @@ fn unknown(namespace: &Namespace) -> VirtualHost {
         name: "trimtab:unknown".to_owned(),
         domains: vec!["*".to_owned()],
         routes: vec![
-            refuse_ingress(),
+            reject_ingress(),
             direct_response(probe, StatusCode::OK, "ready\n"),
             direct_response(matchers::any_request(), StatusCode::NOT_FOUND, &reason),
         ],

@@ -7,7 +7,7 @@ use crate::callers::views::fallback::testing::Catalog;
 
 /// Delivers one message. The replica answers as early as it can.
 fn step(caller: &mut Caller) -> bool {
-    caller.answer(START) || caller.send(START) || caller.receive()
+    caller.respond(START) || caller.send(START) || caller.receive()
 }
 
 #[test]
@@ -18,7 +18,7 @@ fn no_call_fails_and_only_the_final_route_is_confirmed_wherever_the_stream_break
         let mut catalog = Catalog::with(&[("v1", 1)]);
         catalog.register_with_tls("v2", "v2-0", "127.0.0.1:5000", 100);
         let mut caller = synced_client(ClientKind::Go, &catalog);
-        catalog.weigh(target);
+        catalog.set_weights(target);
         publish(&mut caller, START, &catalog);
         let revision = catalog.view().revision.0;
         for at in 0..100 {
@@ -44,7 +44,7 @@ fn rollback_follows_at_any_step_of_a_switch() {
     for steps in 0..30 {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         let mut caller = synced_client(ClientKind::Go, &catalog);
-        catalog.weigh(&[("v2", 10_000)]);
+        catalog.set_weights(&[("v2", 10_000)]);
         publish(&mut caller, START, &catalog);
         for _ in 0..steps {
             step(&mut caller);
@@ -62,9 +62,9 @@ fn rollback_follows_at_any_step_of_a_switch() {
 #[test]
 fn canary_never_gets_all_calls_of_a_caller_that_connects_again() {
     let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
-    catalog.weigh(&[("v1", 9_900), ("v2", 100)]);
+    catalog.set_weights(&[("v1", 9_900), ("v2", 100)]);
     let mut caller = synced_client(ClientKind::Go, &catalog);
-    catalog.weigh(&[("v3", 9_900), ("v2", 100)]);
+    catalog.set_weights(&[("v3", 9_900), ("v2", 100)]);
     caller.reconnect(Stream::default());
     caller.send(START);
     publish(&mut caller, START, &catalog);

@@ -73,11 +73,11 @@ impl Caller {
         };
         match client_kind {
             ClientKind::Envoy => {
-                caller.ask(Type::Cluster, BTreeSet::new());
-                caller.ask(Type::Listener, BTreeSet::new());
+                caller.subscribe(Type::Cluster, BTreeSet::new());
+                caller.subscribe(Type::Listener, BTreeSet::new());
             }
             ClientKind::Grpc | ClientKind::Go => {
-                caller.ask(Type::Listener, BTreeSet::from(["catalog".to_owned()]))
+                caller.subscribe(Type::Listener, BTreeSet::from(["catalog".to_owned()]))
             }
         }
         caller
@@ -98,7 +98,7 @@ impl Caller {
             requested.reverse();
         }
         for (kind, names) in requested {
-            self.ask(kind, names);
+            self.subscribe(kind, names);
         }
     }
 
@@ -115,12 +115,12 @@ impl Caller {
     }
 
     /// Takes the next response from the stream.
-    pub(super) fn answer(&mut self, now: Duration) -> bool {
+    pub(super) fn respond(&mut self, now: Duration) -> bool {
         let response = self.stream.next(now);
         self.listen();
-        let has_said = response.is_some();
+        let has_response = response.is_some();
         self.responses.extend(response);
-        has_said
+        has_response
     }
 
     /// Delivers the next response.
@@ -132,24 +132,24 @@ impl Caller {
         let last_response = (response.version_info.clone(), response.nonce.clone());
         self.last_response.insert(kind, last_response);
         let names = self.requested.get(&kind).cloned().unwrap_or_default();
-        self.ask(kind, names);
+        self.subscribe(kind, names);
         match kind {
-            Type::Cluster => self.take_clusters(&response),
-            Type::Endpoints => self.take_endpoints(&response),
-            Type::Listener => self.take_listeners(&response),
-            Type::Route => self.take_route(&response),
+            Type::Cluster => self.apply_clusters(&response),
+            Type::Endpoints => self.apply_endpoints(&response),
+            Type::Listener => self.apply_listeners(&response),
+            Type::Route => self.apply_route(&response),
         }
-        self.take_up();
+        self.activate_route();
         true
     }
 
     /// Delivers all messages.
     pub(super) fn settle(&mut self, now: Duration) {
-        while self.send(now) || self.answer(now) || self.receive() {}
+        while self.send(now) || self.respond(now) || self.receive() {}
     }
 
     /// Rejects the next response.
-    pub(super) fn refuse(&mut self, reason: &str) -> DiscoveryResponse {
+    pub(super) fn nack(&mut self, reason: &str) -> DiscoveryResponse {
         let response = self.responses.pop_front().expect("a response");
         let kind = Type::from_url(&response.type_url).expect("a type");
         let names = self.requested.get(&kind).into_iter().flatten().cloned();
@@ -169,16 +169,16 @@ impl Caller {
     /// Starts calls to these clusters that are not sent yet.
     pub(super) fn wait_for(&mut self, clusters: &[&str]) {
         self.waiting = clusters.iter().map(|name| (*name).to_owned()).collect();
-        self.take_up();
+        self.activate_route();
     }
 
     /// Whether each cluster that can get calls has endpoints.
     pub(super) fn can_call(&self) -> bool {
-        let has_some = |name: &String| {
+        let has_endpoints = |name: &String| {
             let addresses = self.clusters.get(name).and_then(Option::as_ref);
             addresses.is_some_and(|addresses| !addresses.is_empty())
         };
-        self.route.keys().all(has_some)
+        self.route.keys().all(has_endpoints)
     }
 
     fn listen(&mut self) {
@@ -191,7 +191,7 @@ impl Caller {
         }
     }
 
-    fn ask(&mut self, kind: Type, names: BTreeSet<String>) {
+    fn subscribe(&mut self, kind: Type, names: BTreeSet<String>) {
         let (version_info, response_nonce) =
             self.last_response.get(&kind).cloned().unwrap_or_default();
         self.requested.insert(kind, names.clone());
@@ -205,13 +205,13 @@ impl Caller {
         });
     }
 
-    fn ask_if_new(&mut self, kind: Type, names: BTreeSet<String>) {
+    fn subscribe_if_changed(&mut self, kind: Type, names: BTreeSet<String>) {
         if self.requested.get(&kind) != Some(&names) {
-            self.ask(kind, names);
+            self.subscribe(kind, names);
         }
     }
 
-    fn take_clusters(&mut self, response: &DiscoveryResponse) {
+    fn apply_clusters(&mut self, response: &DiscoveryResponse) {
         let clusters = response.resources.iter();
         let last_sent: BTreeSet<String> = clusters
             .map(|resource| {
@@ -224,18 +224,18 @@ impl Caller {
         for name in &last_sent {
             self.clusters.entry(name.clone()).or_insert(None);
         }
-        self.ask_if_new(Type::Endpoints, last_sent);
+        self.subscribe_if_changed(Type::Endpoints, last_sent);
     }
 
-    fn take_endpoints(&mut self, response: &DiscoveryResponse) {
+    fn apply_endpoints(&mut self, response: &DiscoveryResponse) {
         for any in &response.resources {
             let last_sent = ClusterLoadAssignment::decode(any.value.clone()).expect("endpoints");
             // Other priorities belong to other groups.
-            let own = last_sent
+            let primary = last_sent
                 .endpoints
                 .iter()
                 .filter(|locality| locality.priority == 0);
-            let endpoints = own.flat_map(|locality| &locality.lb_endpoints);
+            let endpoints = primary.flat_map(|locality| &locality.lb_endpoints);
             let addresses =
                 endpoints.filter_map(|endpoint| endpoint.endpoint.as_ref()?.address.as_ref());
             let ports =
@@ -246,12 +246,12 @@ impl Caller {
         }
     }
 
-    fn take_listeners(&mut self, response: &DiscoveryResponse) {
+    fn apply_listeners(&mut self, response: &DiscoveryResponse) {
         let routes = response.resources.iter().filter_map(|any| {
             let listener = Listener::decode(any.value.clone()).expect("a listener");
-            if let Some(of_grpc) = listener.api_listener {
+            if let Some(api_listener) = listener.api_listener {
                 let manager =
-                    HttpConnectionManager::decode(&of_grpc.api_listener?.value[..]).ok()?;
+                    HttpConnectionManager::decode(&api_listener.api_listener?.value[..]).ok()?;
                 return Some(manager.rds?.route_config_name);
             }
             let config = listener.filter_chains[0].filters[0].typed_config.as_ref()?;
@@ -264,10 +264,10 @@ impl Caller {
             None
         });
         let routes = routes.collect();
-        self.ask_if_new(Type::Route, routes);
+        self.subscribe_if_changed(Type::Route, routes);
     }
 
-    fn take_route(&mut self, response: &DiscoveryResponse) {
+    fn apply_route(&mut self, response: &DiscoveryResponse) {
         for any in &response.resources {
             let last_sent = RouteConfiguration::decode(any.value.clone()).expect("a route");
             let routes = last_sent
@@ -286,14 +286,14 @@ impl Caller {
     }
 
     /// Uses the newest route as soon as the client has its clusters.
-    fn take_up(&mut self) {
+    fn activate_route(&mut self) {
         if self.client_kind == ClientKind::Envoy {
             self.route = self.pending_route.clone();
             return;
         }
-        let is_there = |name: &String| self.clusters.get(name).is_some_and(Option::is_some);
+        let is_warm = |name: &String| self.clusters.get(name).is_some_and(Option::is_some);
         let pending = self.pending_route.keys().chain(&self.pending_announced);
-        if pending.clone().all(is_there) {
+        if pending.clone().all(is_warm) {
             let is_new = self
                 .pending_route
                 .keys()
@@ -307,30 +307,30 @@ impl Caller {
         let names: BTreeSet<String> = names.chain(&self.waiting).cloned().collect();
         if !names.is_empty() {
             self.clusters.retain(|name, _| names.contains(name));
-            self.ask_if_new(Type::Cluster, names);
+            self.subscribe_if_changed(Type::Cluster, names);
             let has: BTreeSet<String> = self.clusters.keys().cloned().collect();
-            self.ask_if_new(Type::Endpoints, has);
+            self.subscribe_if_changed(Type::Endpoints, has);
         }
     }
 }
 
 /// The node of an Envoy at the edge. gRPC clients ignore the metadata.
 fn node(client_kind: ClientKind) -> Node {
-    let said = |kind| Value { kind: Some(kind) };
-    let listen = said(Kind::StringValue("127.0.0.1:8080".to_owned()));
+    let value = |kind| Value { kind: Some(kind) };
+    let listen = value(Kind::StringValue("127.0.0.1:8080".to_owned()));
     let edge = Struct {
         fields: [("listen".to_owned(), listen)].into(),
     };
-    let program = if client_kind == ClientKind::Go {
+    let user_agent = if client_kind == ClientKind::Go {
         "gRPC Go"
     } else {
         ""
     };
     Node {
-        user_agent_name: program.to_owned(),
+        user_agent_name: user_agent.to_owned(),
         id: "caller".to_owned(),
         metadata: Some(Struct {
-            fields: [("trimtab".to_owned(), said(Kind::StructValue(edge)))].into(),
+            fields: [("trimtab".to_owned(), value(Kind::StructValue(edge)))].into(),
         }),
         ..Node::default()
     }

@@ -1,0 +1,296 @@
+//! The story of the demo. A shop has three services: the frontend calls the cart, which calls the
+//! catalog.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+use trimtab_admin::AdminClient;
+use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
+use trimtab_admin::percent::TOTAL_BASIS_POINTS;
+use trimtab_admin::rollout::{Plan, RolloutKey, Start};
+use trimtab_proto::v1::{ActionKind, GroupRef, IgnoreRule, Rollout, RolloutState};
+
+use super::processes::Processes;
+use super::requests::{Requests, SharedRequests};
+use super::screen::Screen;
+use super::{CART, CATALOG, FRONTEND};
+use crate::error::{CliError, ErrorReason};
+use crate::output::format::format_count;
+use crate::output::rollout::{has_ended, share};
+
+/// The time limit for one thing to happen. The machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The length of a bake. It is long enough for some hundred calls to the new release.
+const BAKE: Duration = Duration::from_secs(15);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The leader id of a cluster that has no leader.
+const NO_LEADER: u64 = 0;
+
+/// What has happened in the demo.
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    pub(super) passed: bool,
+    chapters: Vec<Chapter>,
+    totals: Requests,
+}
+
+#[derive(Debug, Serialize)]
+struct Chapter {
+    /// What should happen, as a sentence.
+    claim: &'static str,
+    passed: bool,
+}
+
+pub(super) struct Scenario<'a> {
+    pub(super) processes: &'a mut Processes,
+    pub(super) screen: &'a Screen,
+    pub(super) requests: SharedRequests,
+    /// The time that a reader gets after each chapter. It is also the length of a step.
+    pub(super) pause: Duration,
+}
+
+impl Scenario<'_> {
+    pub(super) async fn run(mut self, requests_per_second: u32) -> Result<Report, CliError> {
+        self.screen
+            .headline("A shop starts: frontend calls cart, and cart calls catalog");
+        let console = self.processes.start_replicas().await?;
+        self.screen
+            .log(&format!("Watch it in a browser: {console}"));
+
+        self.processes.start_shop().await?;
+        self.processes
+            .start_callers(FRONTEND, requests_per_second, &self.requests)
+            .await?;
+        sleep(self.pause).await;
+
+        let chapters = [
+            (
+                "A good release has shipped.",
+                self.ship_good_release().await?,
+            ),
+            (
+                "A release that lost a field has gone back, although all its calls succeeded.",
+                self.reject_bad_responses().await?,
+            ),
+            (
+                "The failures of the frontend were traced to a release of the catalog.",
+                self.trace_fault().await?,
+            ),
+            (
+                "A replica of the registry has died, and no call has failed.",
+                self.kill_leader().await?,
+            ),
+        ];
+        self.processes.finish_callers().await?;
+
+        let chapters = chapters.map(|(claim, passed)| Chapter { claim, passed });
+        let totals = self.requests.snapshot();
+        Ok(Report {
+            passed: totals.lost == 0 && chapters.iter().all(|chapter| chapter.passed),
+            chapters: chapters.into(),
+            totals,
+        })
+    }
+
+    async fn ship_good_release(&mut self) -> Result<bool, CliError> {
+        self.screen.headline("1. frontend v2 is a good release");
+        self.processes
+            .start_servers(FRONTEND, "v2", &["--calls", CART])
+            .await?;
+        Ok(self.roll_out("v2").await?.state() == RolloutState::Completed)
+    }
+
+    async fn reject_bad_responses(&mut self) -> Result<bool, CliError> {
+        self.screen
+            .headline("2. frontend v3 answers each call with OK, but a field is missing");
+        self.processes
+            .start_servers(FRONTEND, "v3", &["--calls", CART, "--no-title", "100%"])
+            .await?;
+        let rollout = self.roll_out("v3").await?;
+        Ok(rollout.state() == RolloutState::RolledBack && rollout.message.contains("field"))
+    }
+
+    async fn trace_fault(&mut self) -> Result<bool, CliError> {
+        self.screen
+            .headline("3. A person switches to catalog v2, which fails most calls");
+        self.processes
+            .start_servers(CATALOG, "v2", &["--fail", "70%"])
+            .await?;
+        let admin = self.admin()?;
+        let switch = ServiceShift::new(CATALOG, ShiftTarget::SwitchTo("v2".to_owned()));
+        admin.shift(&[switch], &options()).await?;
+
+        let alarm = poll_until("the alarm of the cause", async || {
+            let alarms = admin.describe(CATALOG).await?.alarms;
+            Ok(alarms.into_iter().find(|alarm| {
+                alarm.action.is_some() && alarm.affected.iter().any(|name| name == FRONTEND)
+            }))
+        })
+        .await?;
+        self.screen.log(&format!("The alarm: {alarm}"));
+        sleep(self.pause).await;
+
+        let Some(action) = alarm
+            .action
+            .filter(|action| action.kind() == ActionKind::Rollback)
+        else {
+            return Ok(false);
+        };
+        self.screen.log("The person runs that command.");
+        let target = RollbackTarget::new(&action.service, Undo::Group(action.target));
+        admin.rollback(&[target], &options()).await?;
+        self.wait_for_recovery().await?;
+        sleep(self.pause).await;
+        Ok(true)
+    }
+
+    async fn kill_leader(&mut self) -> Result<bool, CliError> {
+        self.screen
+            .headline("4. The leader of the registry is killed");
+        let admin = self.admin()?;
+        let before = self.requests.snapshot();
+        let leader = admin.cluster_status().await?.leader_id;
+        self.processes.kill_replica(leader).await?;
+
+        let next = poll_until("a new leader", async || {
+            let next = admin.cluster_status().await?.leader_id;
+            let has_new_leader = next != NO_LEADER && next != leader;
+            Ok(has_new_leader.then_some(next))
+        })
+        .await?;
+        sleep(self.pause).await;
+
+        let after = self.requests.snapshot();
+        let requests = after.total() - before.total();
+        let failed = after.failed() - before.failed();
+        self.screen.log(&format!("Replica {next} leads instead of replica {leader}. Of {} calls since then, {failed} have failed.", format_count(requests)));
+        Ok(requests > 0 && failed == 0)
+    }
+
+    /// Runs a rollout of the frontend, with steps of seconds instead of minutes.
+    async fn roll_out(&self, group: &str) -> Result<Rollout, CliError> {
+        let start = Start {
+            canaries: vec![GroupRef {
+                service: FRONTEND.to_owned(),
+                group: group.to_owned(),
+            }],
+            plan: Plan {
+                steps_basis_points: vec![
+                    TOTAL_BASIS_POINTS / 10,
+                    TOTAL_BASIS_POINTS / 4,
+                    TOTAL_BASIS_POINTS / 2,
+                ],
+                step_time: Some(self.pause),
+                bake: Some(BAKE),
+                // All processes compete for the cores of one machine, so latencies vary by chance.
+                // These signals depend on latencies, and could roll back a good release.
+                ignore: ["latency", "in-flight", "service"]
+                    .map(IgnoreRule::new)
+                    .into(),
+                ..Plan::default()
+            },
+            replace: false,
+        };
+
+        let admin = self.admin()?;
+        let started = admin.start_rollout(&start, &options()).await?;
+        let key = RolloutKey::Id(started.rollout().id);
+
+        let mut shown_step = None;
+        let rollout = poll_until("the end of the rollout", async || {
+            let rollout = admin.rollout(&key).await?.rollout().clone();
+            if !has_ended(&rollout)
+                && shown_step != rollout.step
+                && let Some(share) = share(&rollout)
+            {
+                self.screen
+                    .log(&format!("{group} gets {share} of the calls."));
+                shown_step = rollout.step;
+            }
+            Ok(Some(rollout).filter(has_ended))
+        })
+        .await?;
+
+        // The first sentence of the verdict has its reason.
+        let reason = rollout.message.split(". ").next().unwrap_or_default();
+        let end = if rollout.state() == RolloutState::Completed {
+            "has all calls"
+        } else {
+            "was rolled back"
+        };
+        self.screen
+            .log(&format!("{group} {end}, because {reason}."));
+        sleep(self.pause).await;
+        Ok(rollout)
+    }
+
+    async fn wait_for_recovery(&self) -> Result<(), CliError> {
+        poll_until("the end of the failures", async || {
+            let before = self.requests.snapshot();
+            sleep(Duration::from_secs(1)).await;
+            let after = self.requests.snapshot();
+            let has_new_requests = after.total() > before.total();
+            let has_new_failures = after.failed() != before.failed();
+            Ok((has_new_requests && !has_new_failures).then_some(()))
+        })
+        .await
+    }
+
+    fn admin(&self) -> Result<AdminClient, CliError> {
+        Ok(AdminClient::new(self.processes.registry()?).with_timeout(TIMEOUT))
+    }
+}
+
+impl Report {
+    pub(super) fn text(&self) -> String {
+        let lines: String = self
+            .chapters
+            .iter()
+            .map(|chapter| {
+                format!(
+                    "{} {}\n",
+                    if chapter.passed { "√" } else { "× Not so:" },
+                    chapter.claim
+                )
+            })
+            .collect();
+        let lost = match self.totals.lost {
+            0 => String::new(),
+            lost => format!(
+                "× {lost} calls got no answer: {}\n",
+                self.totals.reasons.join("; ")
+            ),
+        };
+        format!("\n{lines}{lost}\nTo try the commands yourself: trimtab demo --keep-running\n")
+    }
+}
+
+fn options() -> ChangeOptions {
+    ChangeOptions {
+        actor: "trimtab demo".into(),
+        ..ChangeOptions::default()
+    }
+}
+
+/// Calls `poll` until it returns a value. After [`TIMEOUT`], fails with an error that names `description`.
+async fn poll_until<T>(
+    description: &str,
+    mut poll: impl AsyncFnMut() -> Result<Option<T>, CliError>,
+) -> Result<T, CliError> {
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(found) = poll().await? {
+            return Ok(found);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+
+    let message = format!(
+        "the demo has waited {TIMEOUT:.0?} for {description}. This machine may be too busy"
+    );
+    Err(CliError::new(ErrorReason::Failed, message).hint("trimtab demo --requests-per-second 60"))
+}

@@ -1,0 +1,111 @@
+//! `trimtab rollout pause`, `resume`, `promote` and `abort`.
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use tokio::time::Instant;
+use trimtab_admin::change::ChangeOptions;
+use trimtab_admin::rollout::RolloutUpdate;
+use trimtab_proto::v1::{RolloutAction, UpdateRolloutResponse};
+
+use super::{confirmation, screen};
+use crate::args::{RecordArgs, RequestIdArgs, WaitingArgs};
+use crate::change;
+use crate::context::Context;
+use crate::error::CliError;
+
+#[derive(Debug, Args)]
+pub(super) struct UpdateArgs {
+    /// A service of the rollout
+    service: String,
+
+    /// The release that is meant. Nothing changes if it is not the canary
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
+
+    #[command(flatten)]
+    record: RecordArgs,
+
+    #[command(flatten)]
+    request_id: RequestIdArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TrafficUpdateArgs {
+    #[command(flatten)]
+    update: UpdateArgs,
+
+    #[command(flatten)]
+    waiting: WaitingArgs,
+
+    /// Move the calls even if the groups that get them have too few ready instances
+    #[arg(long)]
+    force: bool,
+}
+
+/// Pauses or resumes. No weights change, so there are no callers to wait for.
+pub(super) async fn set_state(
+    args: &UpdateArgs,
+    action: RolloutAction,
+    context: &Context,
+) -> Result<(), CliError> {
+    let force = false;
+    send(args, action, force, context).await?;
+    Ok(())
+}
+
+/// Promotes or aborts.
+pub(super) async fn shift_traffic(
+    args: &TrafficUpdateArgs,
+    action: RolloutAction,
+    context: &Context,
+) -> Result<(), CliError> {
+    let sent_at = Instant::now();
+    let response = send(&args.update, action, args.force, context).await?;
+    if response.dry_run {
+        Ok(())
+    } else if args.waiting.should_wait() {
+        confirmation::wait_for_callers(context, response.rollout(), sent_at).await
+    } else if args.update.request_id.is_set() {
+        confirmation::check_in_effect(context, response.rollout()).await
+    } else {
+        Ok(())
+    }
+}
+
+/// Sends the request, and prints the result.
+async fn send(
+    args: &UpdateArgs,
+    action: RolloutAction,
+    force: bool,
+    context: &Context,
+) -> Result<UpdateRolloutResponse, CliError> {
+    let output = context.output;
+    let options = ChangeOptions {
+        force,
+        ..args.request_id.apply(args.record.options())
+    };
+    let request = RolloutUpdate {
+        group: args.group.clone(),
+        ..RolloutUpdate::new(&args.service, action)
+    };
+    let response = context
+        .admin
+        .update_rollout(&request, &options)
+        .await
+        .map_err(|cause| change::error(cause, &options))?;
+
+    output.result(&response, |response| {
+        let screen = screen::change_text(response.rollout(), response.dry_run, context.uses_tls);
+        change::tables(&response.changes) + &screen
+    })?;
+    output.warnings(&response.warnings);
+
+    if response.dry_run {
+        output.note(change::DRY_RUN);
+    } else if action != RolloutAction::Abort {
+        // A repeated request gets the current state of the rollout, which may have been rolled back
+        // since the first request.
+        confirmation::check_not_undone(response.rollout())?;
+    }
+    Ok(response)
+}

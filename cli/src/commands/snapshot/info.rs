@@ -1,0 +1,221 @@
+//! Describes a snapshot file, or the data of a stopped replica.
+
+use std::fmt::Write as _;
+
+use serde::Serialize;
+use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
+use trimtab_registry::plural::pluralize;
+use trimtab_server::raft::backup::data_dir::{Damage, StoppedReplica};
+use trimtab_server::raft::backup::file::SnapshotFile;
+use trimtab_server::raft::backup::summary::summarize;
+use trimtab_server::raft::entry::State;
+
+use crate::output::format::{format_count, format_time};
+
+/// The description of the registry state in a snapshot file or a data directory.
+#[derive(Debug, Serialize)]
+pub(super) struct SnapshotInfo {
+    /// The file or directory.
+    path: String,
+    source: &'static str,
+    cluster_id: String,
+    /// The id of the replica that the state comes from.
+    replica: u64,
+    index: u64,
+    term: u64,
+    unconfirmed_entries: u64,
+    /// The highest index that the replica knew to be committed. Only a data directory has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    commit_index: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    snapshot_index: Option<u64>,
+    /// When the snapshot was saved. Only a snapshot file has this field and the next two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    saved_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes: Option<u64>,
+    members: Vec<Member>,
+    services: u64,
+    groups: u64,
+    instances: u64,
+    /// Only for a data directory: the damaged file, and the damage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    damage: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Member {
+    id: u64,
+    address: String,
+}
+
+impl SnapshotInfo {
+    pub(super) fn file(path: String, snapshot: &SnapshotFile) -> Self {
+        let header = &snapshot.header;
+        Self {
+            saved_at: Some(format_time(header.saved_at_ms / 1_000)),
+            version: Some(header.version.clone()),
+            bytes: Some(snapshot.bytes),
+            ..Self::state(path, header, &snapshot.state)
+        }
+    }
+
+    pub(super) fn directory(path: String, directory: &StoppedReplica) -> Self {
+        Self {
+            commit_index: Some(directory.commit),
+            snapshot_index: Some(directory.snapshot.index),
+            ..Self::state(path, &directory.header(0), &directory.state)
+        }
+        .with_damage(directory.damage.as_ref())
+    }
+
+    /// Adds the damage of the data directory that the state was read from.
+    pub(super) fn with_damage(self, damage: Option<&Damage>) -> Self {
+        let text =
+            |damage: &Damage| format!("{} is damaged ({})", damage.path.display(), damage.reason);
+        Self {
+            damage: damage.map(text),
+            ..self
+        }
+    }
+
+    fn state(path: String, header: &SnapshotFileHeader, state: &State) -> Self {
+        let source = match header.source() {
+            SnapshotFileSource::Quorum => "quorum",
+            SnapshotFileSource::Replica => "replica",
+            SnapshotFileSource::Directory => "directory",
+            SnapshotFileSource::DamagedDirectory => "damaged_directory",
+            SnapshotFileSource::Unspecified => "unknown",
+        };
+
+        let members = state.membership.iter().map(|(id, member)| Member {
+            id,
+            address: member.address.clone(),
+        });
+        let counts = summarize(&state.registry);
+        let applied = state.registry.applied();
+
+        Self {
+            path,
+            source,
+            cluster_id: format!("{:016x}", header.cluster_id),
+            replica: header.saved_by,
+            index: applied.index,
+            term: applied.term,
+            unconfirmed_entries: header.unconfirmed_entries,
+            commit_index: None,
+            snapshot_index: None,
+            saved_at: None,
+            version: None,
+            bytes: None,
+            members: members.collect(),
+            services: counts.services,
+            groups: counts.groups,
+            instances: counts.instances,
+            damage: None,
+        }
+    }
+
+    /// Returns warnings about changes that may be missing, or that may be present without a
+    /// confirmation.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let damage = self
+            .damage
+            .iter()
+            .map(|damage| format!("{damage}: no replica starts from this directory"));
+        let state = match (self.source, self.unconfirmed_entries) {
+            ("damaged_directory", _) => vec![format!(
+                "the log is damaged after entry {}: the changes after it are missing",
+                self.index
+            )],
+            ("replica", _) => {
+                vec!["no quorum confirmed this state: the latest changes may be missing".to_owned()]
+            }
+            (_, 0) => Vec::new(),
+            (_, unconfirmed) => vec![format!(
+                "{} at the end of the log {} not confirmed when the replica stopped, and {} in \
+                 the state: a change whose outcome was unknown may be in effect",
+                entries(unconfirmed),
+                if unconfirmed == 1 { "was" } else { "were" },
+                if unconfirmed == 1 { "is" } else { "are" },
+            )],
+        };
+        damage.chain(state).collect()
+    }
+
+    /// Returns the size of the state, for example `2 services, 3 groups, 120 instances`.
+    pub(super) fn contents(&self) -> String {
+        contents(self.services, self.groups, self.instances)
+    }
+
+    /// Formats one line for each value.
+    pub(super) fn to_text(&self) -> String {
+        let mut text = String::new();
+        let mut line = |name: &str, value: &str| {
+            let _ = writeln!(text, "{name:<14}{value}");
+        };
+
+        let description = match self.source {
+            "quorum" => "snapshot of a running registry, confirmed by a quorum",
+            "replica" => "snapshot of a running replica without a quorum",
+            _ if self.bytes.is_some() => "snapshot of a stopped replica's data directory",
+            _ => "data directory of a stopped replica",
+        };
+        line("path", &self.path);
+        line("what", description);
+        line("cluster", &self.cluster_id);
+        line("replica", &self.replica.to_string());
+        let last = format!("index {}, term {}", self.index, self.term);
+        line("last entry", &last);
+
+        if let Some(commit) = self.commit_index {
+            line(
+                "committed",
+                &format!("up to index {commit}, as far as this replica knows"),
+            );
+        }
+        if self.source == "directory" {
+            line("unconfirmed", &entries(self.unconfirmed_entries));
+        }
+        if let (Some(at), Some(version)) = (&self.saved_at, &self.version) {
+            line("saved", &format!("{at} by trimtab {version}"));
+        }
+        if let Some(bytes) = self.bytes {
+            line("size", &format!("{} bytes", format_count(bytes)));
+        }
+
+        let members: Vec<String> = self
+            .members
+            .iter()
+            .map(|member| format!("{}={}", member.id, member.address))
+            .collect();
+        let members = members.join(", ");
+        match self.snapshot_index {
+            // Later changes of the members are in the log, which is not read here.
+            Some(index) => line("members", &format!("{members} (as of index {index})")),
+            None => line("members", &members),
+        }
+
+        line("contents", &self.contents());
+        text
+    }
+}
+
+/// Formats counts, for example `2 services, 3 groups, 120 instances`.
+pub(super) fn contents(services: u64, groups: u64, instances: u64) -> String {
+    let parts = [
+        pluralize(format_count(services), "service"),
+        pluralize(format_count(groups), "group"),
+        pluralize(format_count(instances), "instance"),
+    ];
+    parts.join(", ")
+}
+
+fn entries(number: u64) -> String {
+    match number {
+        1 => "1 entry".to_owned(),
+        number => format!("{} entries", format_count(number)),
+    }
+}

@@ -1,0 +1,38 @@
+//! The leader still judges a release after it has shipped.
+
+use super::caller::{Caller, Faults};
+use super::{Releases, assert_contains_in_order, only, split_args};
+
+#[test]
+fn release_that_fails_after_it_has_shipped_is_rolled_back() {
+    let (services, status) = (&["catalog"], split_args("rollout status catalog"));
+    let releases = Releases::new(services);
+    let until = |state: &str| {
+        let registry = &releases.registry;
+        registry.until(&status, |status| status["rollout"]["state"] == state);
+    };
+    let healthy = Caller::start(&releases, services, Faults::default());
+    // The baseline needs three minutes, which last 36 s here.
+    let plan = "--steps 50%,90% --step-time 1s --bake 37s";
+    releases.expect(0, &format!("rollout start catalog v2 {plan}"));
+    releases.registry.until(&status, |status| {
+        status["rollout"]["step_elapsed_ms"].as_f64() > Some(20_000.0)
+    });
+    until("completed");
+
+    let faults = Faults {
+        failed_percent: 30,
+        ..Faults::default()
+    };
+    let _failing = Caller::start(&releases, services, faults);
+    drop(healthy);
+    until("rolled_back");
+    assert_eq!(releases.weights("catalog"), only("v1"));
+    let history = releases.json("history catalog").to_string();
+    assert_contains_in_order(&history, &["a step back: with v2 at 100%"]);
+
+    // An operator was only later than the rollout. v3 is dark, and must not be offered.
+    let repeated = releases.expect(0, "rollback catalog");
+    assert_contains_in_order(&repeated.stderr, &["nothing to change"]);
+    assert!(!repeated.stderr.contains("v3"), "{}", repeated.stderr);
+}

@@ -1,0 +1,200 @@
+//! What operators do during a rollout, and what is refused.
+
+use serde_json::json;
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::wait_until;
+
+use super::{HELD, ROLLED_BACK, Releases, TIMED_PLAN, assert_contains_in_order, only, split_args};
+use crate::process::{TRIMTAB, start};
+
+#[test]
+fn operator_pauses_resumes_promotes_and_aborts() {
+    let releases = Releases::new(&["catalog"]);
+    releases.expect_error(1, "not_found", "rollout wait catalog");
+    let start = "rollout start catalog v2 --actor ann --reason friday";
+    let tried = releases.expect(0, &format!("{start} --dry-run --wait"));
+    assert_contains_in_order(&tried.stdout, &["would be: v2 at 1%"]);
+    assert_contains_in_order(
+        &releases.expect(0, "rollout status").stdout,
+        &["no rollouts"],
+    );
+
+    let printed = ["catalog: v2 at 1%, next 5% in", "by ann: friday", "[1%]"];
+    assert_contains_in_order(&releases.expect(0, start).stdout, &printed);
+    releases.expect(0, "rollout pause catalog --actor bob --reason lunch");
+    let paused = releases.expect(HELD, "rollout wait catalog");
+    assert_contains_in_order(&paused.stdout, &["PAUSED at 1%", "bob", "lunch", "resume"]);
+    let resumed = releases.json("rollout resume catalog");
+    assert_eq!(resumed["rollout"]["state"], "progressing");
+
+    let promote = "rollout promote catalog --request-id once";
+    releases.expect(0, "rollout promote catalog --all --dry-run");
+    releases.expect(0, promote);
+    releases.expect(0, promote);
+    assert_eq!(releases.weights("catalog"), json!({"v1": 9_500, "v2": 500}));
+    let listed = releases.expect(0, "rollout status").stdout;
+    assert_contains_in_order(&listed, &["catalog=v2 at 5%, next 25%"]);
+
+    let aborted = releases.expect(0, "rollout abort catalog --actor bob");
+    assert_contains_in_order(
+        &aborted.stdout,
+        &["v2 5% 0%", "ROLLED BACK", "at 5%", "bob"],
+    );
+    releases.expect(0, "rollout abort catalog");
+    releases.expect_error(1, "replaced", promote);
+    releases.expect_error(1, "rejected", "rollout resume catalog");
+    assert_eq!(releases.weights("catalog"), only("v1"));
+    let history = releases.expect(0, "history catalog").stdout;
+    assert_contains_in_order(&history, &["rollback", "rollout: v2 paused", "bob: lunch"]);
+}
+
+#[test]
+fn pause_at_a_step_ends_the_wait() {
+    let releases = Releases::new(&["catalog"]);
+    let start = format!("rollout start catalog v2 {TIMED_PLAN} --pause-at 10% --wait");
+    assert_contains_in_order(&releases.expect(HELD, &start).stdout, &["PAUSED at 10%"]);
+    releases.expect(0, "rollout resume catalog");
+    releases.expect(0, "rollout wait catalog");
+}
+
+#[test]
+fn wrong_plan_is_refused_with_its_flag() {
+    let releases = Releases::new(&["catalog"]);
+    for (flag, value) in [
+        ("--steps", "60%,90%"),
+        ("--steps", "5%,1%"),
+        ("--pause-at", "7%"),
+        ("--bake", "2d"),
+        ("--step-time", "2d"),
+        ("--teardown-after", "31d"),
+        ("--threshold", "latency=+2%"),
+        ("--threshold", "latency=0.5x"),
+        ("--threshold", "restarts=2x"),
+        ("--ignore", "cpu:GET"),
+    ] {
+        let start = format!("rollout start catalog v2 {flag} {value}");
+        let rejected = releases.expect_error(2, "invalid_argument", &start);
+        assert_contains_in_order(&rejected.stderr, &[flag]);
+    }
+    for malformed in [
+        "--threshold latency=2",
+        "--ignore response-size:",
+        "--counter orders",
+    ] {
+        releases.expect(2, &format!("rollout start catalog v2 {malformed}"));
+    }
+    let usage = releases.expect(2, "rollout start catalog v2 --check true --no-wait");
+    assert_contains_in_order(&usage.stderr, &["--check"]);
+    releases.expect_error(1, "not_found", "rollout start catalog v9");
+    releases.expect_error(1, "rejected", "rollout start catalog v1");
+    assert_eq!(releases.weights("catalog"), only("v1"));
+}
+
+#[test]
+fn second_start_joins_or_replaces() {
+    let releases = Releases::new(&["catalog"]);
+    let first = releases.job("rollout start catalog v2 --wait", None);
+    first.wait_for_stderr("v2 at 1%");
+    let joined = releases.json("rollout start catalog v2 --steps 50%");
+    assert_eq!(joined["joined"], true);
+    assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v2": 100}));
+
+    let other = releases.expect(1, "rollout start catalog v3");
+    assert_contains_in_order(&other.stderr, &["--replace"]);
+    let second = releases.job("rollout start catalog v3 --replace --wait", None);
+    second.wait_for_stderr("v3 at 1%");
+    assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v3": 100}));
+    // The first job gets the answer of its own rollout.
+    assert_contains_in_order(&first.expect(ROLLED_BACK).stdout, &["v2 ROLLED BACK"]);
+    let listed = releases.expect(0, "rollout status catalog --list").stdout;
+    assert_contains_in_order(&listed, &["catalog=v3 at 1%", "catalog=v2 ROLLED BACK"]);
+}
+
+#[test]
+fn only_a_rollback_or_a_repair_changes_the_weights_of_a_rollout() {
+    let releases = Releases::new(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2");
+    for change in [
+        "switch catalog v2",
+        "canary catalog v2 --share 50%",
+        "canary catalog v3 --share 1%",
+        "shift catalog v1=50 v2=50",
+        "teardown catalog v1",
+    ] {
+        let rejected = releases.expect(1, &format!("{change} --force"));
+        assert_contains_in_order(&rejected.stderr, &["rollout promote", "rollout abort"]);
+    }
+    releases.expect(0, "policy catalog --slow-start 10s");
+    assert_eq!(releases.rollout()["state"], "progressing");
+
+    let ends = ["this ends the rollout of catalog"];
+    assert_contains_in_order(&releases.expect(0, "rollback catalog").stderr, &ends);
+    assert_eq!(releases.rollout()["state"], "rolled_back");
+    assert_eq!(releases.weights("catalog"), only("v1"));
+
+    releases.expect(0, "rollout start catalog v2 --retry");
+    assert_contains_in_order(&releases.expect(0, "switch catalog v3").stderr, &ends);
+    let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
+    assert_contains_in_order(&ended.stderr, &["not shipped: v2 TAKEN OVER"]);
+    assert_eq!(releases.weights("catalog"), only("v3"));
+}
+
+#[test]
+fn abort_without_a_ready_control_needs_force() {
+    let mut releases = Releases::new(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2");
+    assert_eq!(releases.instances.remove(0).terminate(), Some(0));
+    let printed = releases.expect(0, "rollout status catalog").stdout;
+    assert_contains_in_order(&printed, &["v1 cannot take all calls"]);
+    releases.expect_error(3, "not_ready", "rollout abort catalog");
+    releases.expect(0, "rollout abort catalog --force");
+}
+
+#[test]
+fn canary_whose_only_program_crashes_is_rolled_back_with_its_exit_code() {
+    let releases = Releases::new(&["catalog"]);
+    let (address, endpoints) = (unused_address(), releases.registry.endpoints());
+    let run =
+        format!("run --service catalog --group v4 --address {address} -e {endpoints} -- sh -c");
+    // The server ends when its stdin closes.
+    let script = format!(
+        "read line | {TRIMTAB} demo server catalog v4 a --listen {address} --no-register; exit 3"
+    );
+    let program = start(&[split_args(&run), vec![&script]].concat());
+    releases.expect(0, "wait catalog v4 --timeout 1m");
+    let plan = "--step-time 1s --if-no-data continue --pause-at 1%";
+    releases.expect(HELD, &format!("rollout start catalog v4 {plan} --wait"));
+    program.send_line("crash");
+    let status = split_args("rollout status catalog");
+    let registry = &releases.registry;
+    registry.until(&status, |status| {
+        status["rollout"]["state"] == "rolled_back"
+    });
+    let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
+    assert_contains_in_order(
+        &ended.stdout,
+        &["has lost all its instances", "last exit code was 3"],
+    );
+    let rollout = releases.rollout();
+    assert_eq!(rollout["cause"], "canary_gone");
+    let checks = rollout["targets"][0]["analysis"]["signals"].to_string();
+    assert_contains_in_order(&checks, &["ended once without a drain"]);
+}
+
+#[test]
+fn teardown_after_the_end_waits_while_the_service_has_an_alarm() {
+    let releases = Releases::new(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2 --teardown-after 1s");
+    releases.expect(0, "instance drain catalog v2 --force");
+    releases.expect(0, "rollout promote catalog --all --force");
+    wait_until("the reason to wait", || {
+        let message = releases.rollout()["message"].to_string();
+        message.contains("the service has an alarm").then_some(())
+    });
+    releases.expect(0, "instance undrain catalog v2");
+    wait_until("the teardown", || {
+        releases.rollout()["teardown_in_ms"].is_null().then_some(())
+    });
+    let history = releases.expect(0, "history catalog").stdout;
+    assert_contains_in_order(&history, &["teardown", "v1"]);
+}

@@ -1,0 +1,142 @@
+//! The routes that the sync returns to a registry that lost its data.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use trimtab_proto::v1::KnownService;
+
+/// What is known of a lost cluster counts for this time after the first contact with the new one.
+/// Otherwise a standby could restore an old route days later, for example after `trimtab forget`.
+const REPORT_WINDOW: Duration = Duration::from_secs(600);
+
+/// What the registry has said about each service.
+#[derive(Debug, Default)]
+pub(crate) struct RouteCache {
+    /// The id of the current cluster, and the first contact with it.
+    cluster: Option<(u64, Instant)>,
+    /// The routes from the current cluster, by service.
+    current: HashMap<String, CachedRoute>,
+    /// The routes from earlier clusters, until they are reported. The current cluster can send a
+    /// route before that: one from its backup, or a guess.
+    lost: HashMap<String, CachedRoute>,
+}
+
+#[derive(Debug)]
+struct CachedRoute {
+    message: KnownService,
+    received: Instant,
+}
+
+impl RouteCache {
+    /// Records which cluster answers.
+    pub(crate) fn set_cluster(&mut self, cluster: u64, now: Instant) {
+        if !self.is_reporting(now) {
+            self.lost.clear();
+        }
+        if self.cluster.is_none_or(|(current, _)| current != cluster) {
+            self.lost.extend(self.current.drain());
+            self.cluster = Some((cluster, now));
+        }
+    }
+
+    pub(crate) fn store(&mut self, message: KnownService, received: Instant) {
+        let Some(route) = &message.route else { return };
+        let service = route.service.clone();
+        tracing::debug!(%service, revision = route.revision, "stored the route");
+        self.set_cluster(route.cluster_id, received);
+        self.current
+            .insert(service, CachedRoute { message, received });
+    }
+
+    /// What the current cluster must learn from a lost one.
+    pub(crate) fn report(&self, service: &str, now: Instant) -> Option<KnownService> {
+        if !self.is_reporting(now) {
+            return None;
+        }
+
+        let stored = self.lost.get(service)?;
+        let mut message = stored.message.clone();
+        message.route.as_mut()?.age = (now - stored.received).try_into().ok();
+        Some(message)
+    }
+
+    /// Records that the current cluster has accepted the report. It stays stored until that cluster
+    /// sends its own route, because the cluster may lose its data before that.
+    pub(crate) fn mark_reported(&mut self, service: &str) {
+        if let Some((service, stored)) = self.lost.remove_entry(service) {
+            self.current.entry(service).or_insert(stored);
+        }
+    }
+
+    fn is_reporting(&self, now: Instant) -> bool {
+        let since = self.cluster.map(|(_, since)| since);
+        since.is_some_and(|since| now - since < REPORT_WINDOW)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use trimtab_proto::v1::KnownRoute;
+
+    use super::*;
+
+    pub(crate) fn known_service(cluster_id: u64, revision: u64) -> KnownService {
+        KnownService {
+            route: Some(KnownRoute {
+                service: "catalog".to_owned(),
+                cluster_id,
+                revision,
+                ..KnownRoute::default()
+            }),
+            ..KnownService::default()
+        }
+    }
+
+    /// The cluster and the revision of the route that `cluster` gets.
+    fn report_to(cache: &mut RouteCache, cluster: u64, now: Instant) -> Option<(u64, u64)> {
+        cache.set_cluster(cluster, now);
+        let route = cache.report("catalog", now)?.route?;
+        Some((route.cluster_id, route.revision))
+    }
+
+    #[test]
+    fn only_another_cluster_gets_the_newest_route_with_its_age() {
+        let (mut cache, now) = (RouteCache::default(), Instant::now());
+        cache.store(known_service(1, 5), now);
+        cache.store(known_service(1, 7), now);
+        assert_eq!(report_to(&mut cache, 1, now), None);
+        let later = now + Duration::from_secs(900);
+        cache.set_cluster(2, later);
+        let route = cache.report("catalog", later).unwrap().route.unwrap();
+        assert_eq!((route.revision, route.age.unwrap().seconds), (7, 900));
+    }
+
+    #[test]
+    fn route_of_a_backup_does_not_replace_a_route_that_is_not_reported_yet() {
+        let (mut cache, now) = (RouteCache::default(), Instant::now());
+        cache.store(known_service(1, 7), now);
+        cache.store(known_service(2, 3), now);
+        assert_eq!(report_to(&mut cache, 2, now), Some((1, 7)));
+        cache.mark_reported("catalog");
+        assert_eq!(report_to(&mut cache, 2, now), None);
+        assert_eq!(report_to(&mut cache, 3, now), Some((2, 3)));
+    }
+
+    #[test]
+    fn reported_route_stays_until_the_new_cluster_sends_its_own() {
+        let (mut cache, now) = (RouteCache::default(), Instant::now());
+        cache.store(known_service(1, 7), now);
+        assert_eq!(report_to(&mut cache, 2, now), Some((1, 7)));
+        cache.mark_reported("catalog");
+        assert_eq!(report_to(&mut cache, 3, now), Some((1, 7)));
+    }
+
+    #[test]
+    fn route_of_a_lost_cluster_is_dropped_after_ten_minutes() {
+        let (mut cache, now) = (RouteCache::default(), Instant::now());
+        cache.store(known_service(1, 7), now);
+        cache.set_cluster(2, now);
+        assert_eq!(cache.report("catalog", now + REPORT_WINDOW), None);
+        assert_eq!(report_to(&mut cache, 3, now + REPORT_WINDOW), None);
+    }
+}

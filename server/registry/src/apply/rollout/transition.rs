@@ -1,0 +1,181 @@
+//! Applies a decision of the leader about a rollout, if the decision is still current.
+
+use crate::model::command::{Change, MoveRollout};
+use crate::model::outcome::{Output, RouteUpdate};
+use crate::model::rejection::{Rejection, RolloutRejection, percent};
+use crate::model::revision::Position;
+use crate::model::rollout::{Cause, Finding, Move, NotificationKind, Rollout, State};
+use crate::model::state::Registry;
+use crate::model::text::{Actor, Author, Identity, REASON_BYTES_MAX, Reason};
+
+impl Registry {
+    pub(crate) fn move_rollout(
+        &mut self,
+        at: Position,
+        request: &MoveRollout,
+    ) -> Result<Output, Rejection> {
+        let current = self
+            .rollouts
+            .get(request.id)
+            .ok_or(RolloutRejection::Unknown(request.id))?;
+
+        // A deposed leader has not seen the latest calls. An operator's request wins over a move
+        // that was decided before it.
+        if request.term != at.term || request.from != current.revision {
+            return Err(RolloutRejection::Changed.into());
+        }
+
+        let mut rollout = Rollout::clone(current);
+        let finding = request.finding.clone();
+        let change = &rollout.automatic_change(&reason(&rollout, request), request.at_ms);
+        let is_running = rollout.is_live() && rollout.state != State::Paused;
+
+        let output = match request.to {
+            Move::Stay if rollout.is_open() => self.no_change(at),
+            Move::Warn if rollout.is_under_analysis() => self.no_change(at),
+            Move::Hold if is_running => {
+                self.set_state(at, &mut rollout, State::Held, finding, change)
+            }
+            // A rollout that is done keeps its state. People are notified only of a new cause.
+            Move::Hold if rollout.can_step_back => {
+                let before = std::mem::replace(&mut rollout.finding, finding);
+                if before.cause != rollout.finding.cause {
+                    let message = &request.finding.message;
+                    rollout.add_notification(
+                        NotificationKind::Held,
+                        message,
+                        at.revision(),
+                        request.at_ms,
+                    );
+                }
+                self.no_change(at)
+            }
+            Move::Continue if is_running => {
+                let state = rollout.running_state();
+                self.set_state(at, &mut rollout, state, Finding::default(), change)
+            }
+            Move::Pause if is_running => {
+                self.set_state(at, &mut rollout, State::Paused, finding, change)
+            }
+            Move::Advance if is_running && rollout.is_at_starting_share() => {
+                self.set_state(at, &mut rollout, State::Passed, finding, change)
+            }
+            Move::Advance if is_running => {
+                let step = rollout.next_step();
+                self.raise_share(at, &mut rollout, step, finding, change)?
+            }
+            Move::Return if is_running => {
+                let step = rollout.stepped_back_from.ok_or(RolloutRejection::Changed)?;
+                self.raise_share(at, &mut rollout, step, finding, change)?
+            }
+            Move::StepBack if rollout.state != State::Paused => {
+                let step = self.check_step_back(&rollout)?;
+                let output = self.go_to_step(at, &mut rollout, step, change)?;
+                rollout.finding = finding;
+                output
+            }
+            Move::TryRollBack if is_running && rollout.step > Some(0) => {
+                self.check_roll_back(&rollout)?;
+
+                // If the trial fails, the canary must get no more calls than it has now. A return
+                // leads to `stepped_back_from`, so an earlier, higher position is cleared here, and
+                // `go_to_step` records the current one.
+                rollout.stepped_back_from = None;
+                let forced = Change {
+                    force: true,
+                    ..change.clone()
+                };
+                let output = self.go_to_step(at, &mut rollout, 0, &forced)?;
+                rollout.finding = finding;
+                output
+            }
+            Move::Finalize if rollout.can_step_back => {
+                rollout.can_step_back = false;
+                // If the analysis ends with a finding, an operator must decide about the controls.
+                rollout.awaits_teardown &= finding.cause == Cause::None;
+                self.no_change(at)
+            }
+            Move::RollBack if rollout.is_live() => {
+                self.check_roll_back(&rollout)?;
+                self.roll_back(at, &mut rollout, finding, change)?
+            }
+            Move::EndTeardown if rollout.awaits_teardown => {
+                rollout.awaits_teardown = false;
+                if !finding.message.is_empty() {
+                    rollout.finding.message.extend([". ", &finding.message]);
+                }
+                self.no_change(at)
+            }
+            _ => return Err(RolloutRejection::Changed.into()),
+        };
+
+        if request.to == Move::Warn {
+            let kind = match request.finding.cause {
+                Cause::ControlWorse => NotificationKind::ControlDegraded,
+                _ => NotificationKind::CanaryDegraded,
+            };
+            rollout.add_notification(kind, &request.finding.message, at.revision(), request.at_ms);
+        }
+
+        rollout.checkpoint = request.checkpoint.clone();
+        Ok(self.finish(at, rollout, output))
+    }
+
+    /// Goes to a higher step, if all groups have the capacity for it.
+    fn raise_share(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        step: u32,
+        finding: Finding,
+        change: &Change,
+    ) -> Result<Output<RouteUpdate>, Rejection> {
+        self.check_step(rollout, step)
+            .map_err(|finding| RolloutRejection::NotReady(finding.message))?;
+
+        let output = self.go_to_step(at, rollout, step, change)?;
+        rollout.finding = finding;
+
+        // Only a rollout that the leader has finished can step back. After a promotion it cannot,
+        // because the operator has overruled the analysis.
+        rollout.can_step_back =
+            rollout.state == State::Completed && self.has_controls_available(rollout);
+        Ok(output)
+    }
+}
+
+impl Rollout {
+    /// The author and reason in the history, for a change that the rollout makes by itself. A
+    /// reason that is too long is cut.
+    pub fn automatic_change(&self, reason: &str, at_ms: u64) -> Change {
+        let mut end = reason.len().min(REASON_BYTES_MAX);
+        while !reason.is_char_boundary(end) {
+            end -= 1;
+        }
+
+        Change {
+            author: Author {
+                actor: Actor::parse(&format!("{} {}", self.noun(), self.id)).unwrap_or_default(),
+                identity: Identity::registry(),
+            },
+            reason: Reason::parse(&reason[..end]).unwrap_or_default(),
+            at_ms,
+            ..Change::default()
+        }
+    }
+}
+
+/// The reason for a move, as the history shows it.
+fn reason(rollout: &Rollout, request: &MoveRollout) -> String {
+    match (request.to, rollout.step) {
+        (Move::Advance, None) => "the first step".to_owned(),
+        (Move::Advance, Some(_)) => {
+            format!("the step at {}% passed", percent(rollout.share()))
+        }
+        (Move::StepBack | Move::TryRollBack, _) => {
+            format!("a step back: {}", request.finding.message)
+        }
+        (Move::Return, _) => format!("the end of a step back: {}", request.finding.message),
+        _ => request.finding.message.clone(),
+    }
+}

@@ -1,0 +1,232 @@
+//! An operator pauses, resumes, promotes or aborts a rollout.
+
+use std::sync::Arc;
+
+use crate::apply::rollout::{operator_finding, without_min_ready};
+use crate::model::command::{Change, UpdateRollout};
+use crate::model::name::ServiceName;
+use crate::model::notice::{NextStep, Verb};
+use crate::model::outcome::{Outcome, Output, RouteUpdate};
+use crate::model::rejection::{Rejection, RolloutRejection, percent};
+use crate::model::request_record::{Operation, RequestRecord};
+use crate::model::revision::{Position, Revision};
+use crate::model::rollout::{Action, Canary, Cause, Finding, Rollout, State};
+use crate::model::route::shares;
+use crate::model::state::Registry;
+
+impl Registry {
+    pub(crate) fn update_rollout(
+        &mut self,
+        at: Position,
+        request: &UpdateRollout,
+    ) -> Result<Output, Rejection> {
+        let operations = [(&request.service, Operation::UpdateRollout(request.action))];
+        let replay = |registry: &Self, earlier: &RequestRecord| {
+            let rollout = registry.rollout_at(&request.service, earlier.revision)?;
+            check_group(&rollout, request)?;
+
+            let names = rollout.canaries.iter().map(|canary| &canary.service);
+            let routed = registry.replay_route_update(&names.collect::<Vec<_>>(), earlier);
+            Ok(Outcome::Rollout {
+                rollout,
+                joined: false,
+                routed,
+            })
+        };
+
+        self.execute_once(at, &request.change, &operations, replay, |registry| {
+            let newest = registry.rollout_at(&request.service, at.revision())?;
+            registry.check_release(&newest, request)?;
+            check_conditions(&newest, request)?;
+
+            let mut rollout = Rollout::clone(&newest);
+            let output = registry.apply_action(at, &mut rollout, request)?;
+            if let Some(check_output) = &request.check_output {
+                rollout.check_output.clone_from(check_output);
+            }
+            Ok(registry.finish(at, rollout, output))
+        })
+    }
+
+    /// Checks that a request means the release of this rollout.
+    ///
+    /// # Errors
+    /// The request names another group. Or it is an abort that names no release, and the rollout
+    /// has ended.
+    pub fn check_release(
+        &self,
+        rollout: &Rollout,
+        request: &UpdateRollout,
+    ) -> Result<(), RolloutRejection> {
+        let canary = check_group(rollout, request)?;
+
+        let is_named = request.group.is_some() || request.expected_id.is_some();
+        // An abort of a rollout that is rolled back counts as a repetition, but only until the
+        // route changes again. After that, the operator may mean the later change.
+        let is_duplicate = rollout.state == State::RolledBack
+            && self.newest_route([&request.service]) <= rollout.route_revision.max(rollout.id);
+        if request.action != Action::Abort || is_named || rollout.is_live() || is_duplicate {
+            return Ok(());
+        }
+
+        let route = self
+            .service(&request.service)
+            .and_then(|service| service.route());
+        Err(RolloutRejection::NoneLive {
+            service: request.service.clone(),
+            canary: canary.group.clone(),
+            weights: route
+                .map(|route| shares(&route.weights))
+                .unwrap_or_default(),
+        })
+    }
+
+    /// The newest rollout that a service had at a revision.
+    pub(super) fn rollout_at(
+        &self,
+        service: &ServiceName,
+        revision: Revision,
+    ) -> Result<Arc<Rollout>, Rejection> {
+        let mut rollouts = self.rollouts.for_service(service);
+        match rollouts.find(|rollout| rollout.id <= revision) {
+            Some(rollout) => Ok(Arc::clone(rollout)),
+            None if self.service(service).is_none() => Err(self.missing_route(service).into()),
+            None => Err(RolloutRejection::NoRollout(service.clone()).into()),
+        }
+    }
+
+    /// Carries out an operator's action, if the state of the rollout allows it.
+    fn apply_action(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        request: &UpdateRollout,
+    ) -> Result<Output<RouteUpdate>, Rejection> {
+        let change = &request.change;
+        match (request.action, rollout.state) {
+            (Action::Abort, State::RolledBack)
+            | (Action::Resume, State::Starting | State::Progressing) => Ok(self.no_change(at)),
+            (Action::PromoteAll, State::Completed) if self.is_in_effect(rollout) => {
+                rollout.can_step_back = false;
+                Ok(self.no_change(at))
+            }
+            (Action::Abort, _) if rollout.is_live() || self.is_in_effect(rollout) => {
+                self.roll_back(at, rollout, operator_finding("aborted", change), change)
+            }
+            (Action::Pause, _) if rollout.is_live() => {
+                let finding = operator_finding("paused", change);
+                Ok(self.set_state(at, rollout, State::Paused, finding, change))
+            }
+            (Action::Resume, State::Paused) => {
+                if matches!(rollout.finding.cause, Cause::Check | Cause::PauseAt) {
+                    rollout.resumed_from = rollout.finding.cause;
+                }
+                let state = rollout.running_state();
+                Ok(self.set_state(at, rollout, state, Finding::default(), change))
+            }
+            (Action::Promote, _) if rollout.is_live() && rollout.is_at_starting_share() => {
+                let finding = operator_finding("promoted without a verdict", change);
+                Ok(self.set_state(at, rollout, State::Passed, finding, change))
+            }
+            (Action::Promote, _) if rollout.is_live() => {
+                self.promote(at, rollout, rollout.next_step(), change)
+            }
+            (Action::PromoteAll, _) if rollout.is_live() => {
+                self.promote(at, rollout, rollout.plan.steps.len() as u32, change)
+            }
+            _ => Err(wrong_state(rollout, &request.service).into()),
+        }
+    }
+
+    /// Goes to `step` without waiting for a verdict.
+    fn promote(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        step: u32,
+        change: &Change,
+    ) -> Result<Output<RouteUpdate>, Rejection> {
+        let percent_before = percent(rollout.share());
+
+        // A promotion overrules the finding. Otherwise the leader would undo it at once.
+        if rollout.state == State::Held || rollout.stepped_back_from.is_some() {
+            rollout.is_service_hold_overridden |= rollout.finding.cause == Cause::ServiceWorse;
+            rollout.is_suspicion_overridden |= rollout.finding.cause == Cause::CanarySuspected;
+        }
+
+        let output = self
+            .go_to_step(at, rollout, step, change)
+            .map_err(without_min_ready)?;
+        if rollout.state == State::Completed {
+            let verb = format!("promoted from {percent_before}% to all calls, without a verdict,");
+            rollout.finding = operator_finding(&verb, change);
+        }
+        Ok(output)
+    }
+
+    /// Whether a canary of an ended rollout still has calls, and none of its services has a live
+    /// rollout.
+    fn is_in_effect(&self, rollout: &Rollout) -> bool {
+        let is_free = |canary: &Canary| self.rollouts.live(&canary.service).is_none();
+        let has_weight = |canary| self.canary_weight(canary) > 0;
+        rollout.canaries.iter().all(is_free) && rollout.canaries.iter().any(has_weight)
+    }
+}
+
+/// Returns the canary of the service, unless the request names another group.
+fn check_group<'a>(
+    rollout: &'a Rollout,
+    request: &UpdateRollout,
+) -> Result<&'a Canary, RolloutRejection> {
+    let canary = rollout
+        .canary(&request.service)
+        .ok_or(RolloutRejection::Unknown(rollout.id))?;
+    match &request.group {
+        Some(requested) if *requested != canary.group => Err(RolloutRejection::OtherCanary {
+            service: request.service.clone(),
+            canary: canary.group.clone(),
+            requested: requested.clone(),
+        }),
+        _ => Ok(canary),
+    }
+}
+
+/// Refuses a request that expects another rollout, or a check for which the rollout does not wait.
+fn check_conditions(rollout: &Rollout, request: &UpdateRollout) -> Result<(), RolloutRejection> {
+    let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
+    let is_checked = |step| awaits_check && rollout.step == Some(step);
+    let is_expected = request.expected_id.is_none_or(|id| id == rollout.id);
+    if is_expected && request.checked_step.is_none_or(is_checked) {
+        Ok(())
+    } else {
+        Err(RolloutRejection::Changed)
+    }
+}
+
+/// The refusal of an action that the state of the rollout does not allow, with a command to use
+/// instead.
+fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
+    let Some(canary) = rollout.canary(service) else {
+        return RolloutRejection::Unknown(rollout.id);
+    };
+
+    let next_step = match rollout.state {
+        State::Held => {
+            let reason = &rollout.finding.message;
+            let purpose = format!("It is not paused: {reason}. To make the next step anyway");
+            NextStep::new(purpose, Verb::Promote)
+        }
+        State::RolledBack => NextStep::new("To try again", Verb::RetryRollout),
+        State::Completed if rollout.can_step_back => {
+            NextStep::new("To prevent a step back", Verb::PromoteAll)
+        }
+        _ => NextStep::new("To see the weights", Verb::Status),
+    };
+
+    RolloutRejection::WrongState {
+        service: service.clone(),
+        canary: canary.group.clone(),
+        state: rollout.state.to_string(),
+        next_step: Box::new(next_step.service(service).target(&canary.group)),
+    }
+}

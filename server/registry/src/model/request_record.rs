@@ -1,0 +1,131 @@
+//! An operator's request that a service remembers, with its answer.
+
+use crate::model::command::{Adjustment, Share, Target, Undo};
+use crate::model::instance::Capacity;
+use crate::model::name::{GroupName, InstanceId};
+use crate::model::notice::Notice;
+use crate::model::policy::RoutePolicy;
+use crate::model::rejection::{StoredRejection, percent};
+use crate::model::revision::Revision;
+use crate::model::rollout::Action;
+use crate::model::route::shares;
+use crate::model::rule::Rules;
+use crate::model::text::{Author, RequestId};
+use std::fmt;
+
+/// The content of a request for one service. It is the same in all attempts of a request. The
+/// expected revision, guards, author and reason may differ.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Shift(Target, Option<RoutePolicy>, Option<Rules>),
+    Rollback(Undo),
+    Teardown(GroupName),
+    TeardownPredecessors(GroupName),
+    Adjust(InstanceId, Adjustment),
+    StartRollout(GroupName),
+    UpdateRollout(Action),
+}
+
+/// An answered request. Each service that the request names stores a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RequestRecord {
+    /// The revision at which the request was answered.
+    pub(crate) revision: Revision,
+    pub(crate) request_id: RequestId,
+    pub(crate) author: Author,
+    pub(crate) operation: Operation,
+    /// The number of services in the request.
+    pub(crate) services: u32,
+    /// The warnings in the answer.
+    pub(crate) warnings: Vec<Notice>,
+    /// The refusal, if the request was refused.
+    pub(crate) rejection: Option<StoredRejection>,
+}
+
+impl Operation {
+    /// The instance that the request is about; `None` if it is about the route.
+    pub(crate) fn instance(&self) -> Option<&InstanceId> {
+        match self {
+            Self::Adjust(instance, _) => Some(instance),
+            Self::Shift(..)
+            | Self::Rollback(_)
+            | Self::Teardown(_)
+            | Self::TeardownPredecessors(_)
+            | Self::StartRollout(_)
+            | Self::UpdateRollout(_) => None,
+        }
+    }
+
+    /// Whether a second request with the same content changes nothing more.
+    pub(crate) fn is_idempotent(&self) -> bool {
+        !matches!(
+            self,
+            Self::Rollback(Undo::LastChange) | Self::UpdateRollout(Action::Promote)
+        )
+    }
+
+    /// Whether this request is carried out although `newer` was answered after this request
+    /// started. A rollback must not fail because a job has just resumed the rollout or added a
+    /// rule.
+    pub(crate) fn takes_precedence_over(&self, newer: &Self) -> bool {
+        let is_rollback = matches!(
+            self,
+            Self::Rollback(Undo::Group(_)) | Self::UpdateRollout(Action::Abort)
+        );
+        let is_minor = matches!(
+            newer,
+            Self::UpdateRollout(_) | Self::Shift(Target::Keep, None, Some(_))
+        );
+        is_rollback && is_minor
+    }
+}
+
+impl fmt::Display for RequestRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let author = match self.author.to_string() {
+            author if author.is_empty() => "an unnamed actor".to_owned(),
+            author => author,
+        };
+        let Self {
+            operation,
+            revision,
+            ..
+        } = self;
+        write!(f, "{author} asked for {operation} at revision {revision}")
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shift(Target::Weights(weights), ..) => write!(f, "weights {}", shares(weights)),
+            Self::Shift(Target::SwitchTo(group), ..) => write!(f, "a switch to {group}"),
+            Self::Shift(Target::Canary { group, share, .. }, ..) => match share {
+                Share::Even => write!(f, "a canary of {group}"),
+                Share::BasisPoints(share) => {
+                    write!(f, "a canary of {group} at {}%", percent(share.get()))
+                }
+            },
+            Self::Shift(Target::Keep, _, Some(_)) => f.write_str("other rules"),
+            Self::Shift(Target::Keep, _, None) => f.write_str("another policy"),
+            Self::Rollback(Undo::Group(None)) => f.write_str("a rollback"),
+            Self::Rollback(Undo::Group(Some(group))) => write!(f, "a rollback of {group}"),
+            Self::Rollback(Undo::LastChange) => f.write_str("a rollback of the last change"),
+            Self::Rollback(Undo::Since(revision)) => write!(f, "a rollback to revision {revision}"),
+            Self::Teardown(group) => write!(f, "a teardown of {group}"),
+            Self::TeardownPredecessors(group) => {
+                write!(f, "a teardown of the releases replaced by {group}")
+            }
+            Self::StartRollout(group) => write!(f, "a rollout of {group}"),
+            Self::UpdateRollout(action) => write!(f, "`rollout {action}`"),
+            Self::Adjust(id, Adjustment::Drain(_) | Adjustment::DrainProcess(_)) => {
+                write!(f, "a drain of instance {id}")
+            }
+            Self::Adjust(id, Adjustment::Undrain) => write!(f, "an undrain of instance {id}"),
+            Self::Adjust(id, Adjustment::Capacity(capacity)) => match capacity.map(Capacity::get) {
+                Some(capacity) => write!(f, "capacity {capacity} for instance {id}"),
+                None => write!(f, "the original capacity of instance {id}"),
+            },
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Turns findings into the messages that operators read.
+//!
+//! A message starts in lowercase and has no final period, so that it can be embedded in another.
+
+mod errors;
+mod means;
+mod no_data;
+mod reasons;
+mod responses;
+pub(crate) mod summary;
+
+use trimtab_proto::v1::{Metric, MetricUnit};
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::plural::pluralize;
+use trimtab_registry::rejection;
+use trimtab_registry::rollout::{Canary, Plan};
+
+use crate::finding::{Control, Finding, Service};
+use crate::sides::Sides;
+use crate::statistics::tally::{Segment, is_bucket_set};
+use crate::step::{MINUTE, describe_time};
+
+/// How many methods or response features a message lists.
+const LISTED_MAX: usize = 3;
+
+/// Words the findings about one service.
+pub(crate) struct MessageFormatter<'a> {
+    plan: &'a Plan,
+    service: &'a ServiceName,
+    canary: &'a GroupName,
+    control: String,
+    /// The service and its canary, such as "catalog v42".
+    name: String,
+}
+
+impl<'a> MessageFormatter<'a> {
+    pub(crate) fn new(plan: &'a Plan, canary: &'a Canary) -> Self {
+        Self {
+            plan,
+            service: &canary.service,
+            canary: &canary.group,
+            control: canary.control_names(),
+            name: format!("{} {}", canary.service, canary.group),
+        }
+    }
+
+    pub(crate) fn message(&self, findings: &[Finding]) -> String {
+        join(findings.iter().map(|finding| self.finding(finding)))
+    }
+
+    fn finding(&self, finding: &Finding) -> String {
+        let name = &self.name;
+        match finding {
+            Finding::Errors(errors) => self.errors(errors),
+            Finding::Mean(mean) => self.mean(mean),
+            Finding::Response(response) => self.response(response),
+            Finding::Service(service) => self.service(service),
+            Finding::Control(control) => self.control(control),
+            Finding::NoData(no_data) => self.no_data(no_data),
+            Finding::Restarts {
+                instances,
+                restarts,
+                exit_code,
+                problem,
+            } => {
+                let message = self.restarts(instances, *restarts) + &last_exit(*exit_code);
+                match problem {
+                    Some(problem) => format!("{message}. {problem}"),
+                    None => message,
+                }
+            }
+            Finding::CanaryGone {
+                has_instances,
+                exit_code,
+            } => {
+                let exit = last_exit(*exit_code);
+                if *has_instances {
+                    let minute = describe_time(self.plan, MINUTE);
+                    format!("{name} has had no ready instance for {minute}{exit}")
+                } else {
+                    format!("{name} has lost all its instances{exit}")
+                }
+            }
+            Finding::NoReadyInstance => format!("{name} has no ready instance"),
+            Finding::BelowShare { served, expected } => format!(
+                "{name} served {} where its share was {expected:.0}. Its calls may not end or not \
+                 be counted, or callers do not reach its instances or use an older route",
+                pluralize(served.round(), "call"),
+            ),
+            Finding::NotSignificant => "more calls must show whether that is chance".into(),
+            Finding::NotProvenWithinThreshold => {
+                "the increase is significant, so it must be clearly within the threshold to pass"
+                    .into()
+            }
+            Finding::FromInstanceMetrics => "this is from the metrics of the instances".into(),
+            Finding::Ignored => "the plan ignores it".into(),
+            Finding::SuggestIgnore { signal, detail } => {
+                let option = match detail {
+                    Some(detail) => format!("'{signal}:{detail}'"),
+                    None => (*signal).to_owned(),
+                };
+                format!("if that is intended, start the rollout with --ignore {option}")
+            }
+            Finding::SuggestHigherThreshold { signal } => format!(
+                "if that is intended, start the rollout with a higher --threshold for {signal}, \
+                 or with --ignore {signal}"
+            ),
+            Finding::SuggestDrain(instance) => self.drain(instance),
+            Finding::Stored(message) => message.clone(),
+        }
+    }
+
+    fn service(&self, finding: &Service) -> String {
+        let Self {
+            service, canary, ..
+        } = self;
+        match finding {
+            Service::WorseThanBaseline { share, metric } => {
+                let [now, baseline, threshold] = values(metric);
+                format!(
+                    "with {canary} at {}%, the {} of all calls to {service} was {now}. Its \
+                     baseline is {baseline}, and the threshold {threshold}",
+                    rejection::percent(*share),
+                    metric.name,
+                )
+            }
+            Service::Outage { share, failures } => format!(
+                "with {canary} at {}%, {:.0} of the last {:.0} calls to {service} failed",
+                rejection::percent(*share),
+                failures.total,
+                failures.requests,
+            ),
+            Service::Overruled => {
+                "an operator has promoted the rollout, so it steps back no more".into()
+            }
+        }
+    }
+
+    fn control(&self, finding: &Control) -> String {
+        let Self {
+            service,
+            canary,
+            control,
+            ..
+        } = self;
+        match finding {
+            Control::Unsuccessful(rates) => format!(
+                "{service} {control} has no success in {} of its calls, and {canary} in {}",
+                percent(rates.control),
+                percent(rates.canary),
+            ),
+            Control::Slow { ms } => format!(
+                "the mean latency of {service} {control} is {}, and that of {canary} {}",
+                millis(ms.control),
+                millis(ms.canary),
+            ),
+            Control::MissingFeature { method, feature } => format!(
+                "{service} {control} has lost {} of `{method}`, which {canary} still sends",
+                responses::describe_feature(feature),
+            ),
+            Control::HarmfulStepBack { before, after } => format!(
+                "{service} has had no success in {} of its calls since {control} got more of \
+                 them, and in {} before",
+                percent(*after),
+                percent(*before),
+            ),
+        }
+    }
+
+    fn restarts(&self, instances: &[InstanceId], restarts: Sides<usize>) -> String {
+        let instances = match instances {
+            [only] => format!("instance {only}"),
+            several => format!("{} instances", several.len()),
+        };
+        let times = restarts.map(|count| match count {
+            1 => "once".to_owned(),
+            _ => format!("{count} times"),
+        });
+        format!(
+            "{instances} of {} ended {} without a drain, and those of {} {}",
+            self.name, times.canary, self.control, times.control
+        )
+    }
+
+    fn drain(&self, instance: &InstanceId) -> String {
+        let service = self.service;
+        format!("to go on without it: trimtab instance drain {service} {instance}")
+    }
+}
+
+/// Joins sentences, capitalizing all but the first.
+fn join(sentences: impl IntoIterator<Item = String>) -> String {
+    let mut message = String::new();
+    for sentence in sentences {
+        let mut characters = sentence.chars();
+        if !message.is_empty()
+            && let Some(first) = characters.next()
+        {
+            message += ". ";
+            message.extend(first.to_uppercase());
+        }
+        message += characters.as_str();
+    }
+    message
+}
+
+/// Such as "a, b, c, and 2 more".
+fn truncated_list(all: &[String]) -> String {
+    match all.split_at(all.len().min(LISTED_MAX)) {
+        (listed, []) => listed.join(", "),
+        (listed, more) => format!("{}, and {} more", listed.join(", "), more.len()),
+    }
+}
+
+fn last_exit(code: Option<u32>) -> String {
+    code.map(|code| format!(". The last exit code was {code}"))
+        .unwrap_or_default()
+}
+
+fn without(segment: Segment) -> String {
+    if is_bucket_set(segment) {
+        format!("without the sticky users whose bucket ends in {segment}")
+    } else {
+        "without its worst instance".to_owned()
+    }
+}
+
+/// Formats the canary's value, the control's value and the threshold.
+fn values(metric: &Metric) -> [String; 3] {
+    [metric.canary(), metric.control(), metric.threshold()].map(|value| match metric.unit() {
+        MetricUnit::Milliseconds => millis(value),
+        MetricUnit::Ratio => percent(value),
+        MetricUnit::Bytes if value >= 1e6 => format!("{:.0} MB", value / 1e6),
+        MetricUnit::Bytes => format!("{value:.0} bytes"),
+        MetricUnit::Count => format!("{value:.0}"),
+        MetricUnit::Unspecified if value > 0.0 && value < 0.01 => format!("{value:.6}"),
+        MetricUnit::Unspecified => format!("{value:.3}"),
+    })
+}
+
+fn millis(value: f64) -> String {
+    let decimals = if value < 1.0 { 2 } else { 1 };
+    format!("{value:.decimals$} ms")
+}
+
+fn percent(rate: f64) -> String {
+    format!("{:.2}%", 100.0 * rate)
+}

@@ -1,0 +1,89 @@
+//! The promises of canary analysis. Each simulation checks them after each move.
+
+use trimtab_proto::v1::{CanaryAnalysis, Metric, SignalResult, SignalVerdict};
+use trimtab_registry::rollout::{Cause, Plan, Rollout, State};
+use trimtab_registry::state::Registry;
+use trimtab_rollout::stored_checkpoint;
+
+/// Checks a move of the leader from `before` to `after`, with the verdict that it has stored.
+pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
+    let services = stored_checkpoint(after).services.into_iter();
+    let verdicts = Vec::from_iter(services.filter_map(|service| service.analysis));
+    let is_control_worse = verdicts
+        .iter()
+        .any(|verdict| !verdict.control_problem.is_empty());
+    let is_canary_worse = verdicts.iter().any(has_worse_canary);
+    let context = || format!("{} at {}: {verdicts:#?}", after.state, after.share());
+
+    let is_lower = after.state == State::RolledBack || after.position() < before.position();
+    assert!(
+        !(is_lower && is_control_worse),
+        "a worse control got calls. {}",
+        context()
+    );
+    let is_higher = after.position() > before.position();
+    assert!(
+        !(is_higher && is_canary_worse) || is_control_worse,
+        "a worse canary got calls. {}",
+        context()
+    );
+
+    // While only the control is failing, a rollout moves on without waiting for its signals.
+    let ends_bake = before.step == Some(before.plan.bake_step())
+        && (before.stepped_back_from.is_none() || before.has_shipped);
+    if (is_higher && ends_bake || after.state == State::Passed) && !is_control_worse {
+        let mut signals = verdicts.iter().flat_map(|verdict| &verdict.signals);
+        assert!(
+            !signals.any(|signal| exceeds_threshold(signal, &after.plan)),
+            "a bake passed beyond a threshold. {}",
+            context()
+        );
+    }
+
+    // Above the bake, the canary may be worse only because it has more load.
+    let is_above_bake = after.step > Some(after.plan.bake_step());
+    let is_exempt =
+        is_control_worse || after.plan.report_only || after.has_shipped || is_above_bake;
+    if after.state == State::Held && !is_exempt {
+        let can_roll_back =
+            registry.check_roll_back(after).is_ok() && !stored_checkpoint(after).is_rollback_unsafe;
+        let is_held_as_worse = is_canary_worse && after.finding.cause == Cause::Analysis;
+        assert!(
+            !(is_held_as_worse && can_roll_back) || before.state == State::Held,
+            "a worse canary is held. {}",
+            context()
+        );
+        let can_step_back = registry.check_step_back(after).is_ok()
+            && !after.is_suspicion_overridden
+            && !stored_checkpoint(after).is_rollback_unsafe;
+        assert!(
+            !(after.finding.cause == Cause::CanarySuspected && can_step_back),
+            "a suspected canary is held above its first share. {}",
+            context()
+        );
+    }
+}
+
+/// The signal `service` is about both releases together.
+fn has_worse_canary(verdict: &CanaryAnalysis) -> bool {
+    let mut signals = verdict.signals.iter();
+    signals.any(|signal| signal.verdict() == SignalVerdict::Fail && signal.name != "service")
+}
+
+/// Whether a value that covers all requests is beyond its threshold, and no outlier explains that.
+fn exceeds_threshold(signal: &SignalResult, plan: &Plan) -> bool {
+    let must_wait = |metric: &Metric| match signal.name.as_str() {
+        // A bake can't resolve less than half a percentage point.
+        "error-rate" | "success-rate" => metric.canary() > metric.control() + 0.005,
+        "in-flight" | "queries" | "service" => true,
+        "latency" => metric.name == "mean",
+        _ => false,
+    };
+    let is_exempt =
+        plan.ignore.contains(&signal.name) || signal.message.contains("is evaluated without");
+    !is_exempt
+        && signal
+            .metrics
+            .iter()
+            .any(|metric| metric.exceeds_threshold && must_wait(metric))
+}

@@ -1,0 +1,112 @@
+//! Cuts off callers and other clients that do not read their responses.
+//!
+//! A slow caller normally keeps its connection, and skips to the newest view. It loses the
+//! connection if it reads nothing for minutes, or if its responses need memory that is short.
+
+use std::future::pending;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::net::admission::connection::Connection;
+use crate::net::admission::limits::{CATCH_UP_TIMEOUT, UNRESPONSIVE_TIMEOUT};
+use crate::net::admission::pressure_level::MemoryPressure;
+
+/// Fails the writes of a socket that takes no bytes. The ping of HTTP/2 does not close such a
+/// connection, because it first sends the reason.
+#[derive(Debug)]
+pub(super) struct UnresponsiveTimeout {
+    /// The timeout of the blocked write. It is set while the socket is full.
+    blocked: Option<Pin<Box<Sleep>>>,
+    last_read: Instant,
+}
+
+/// Returns when memory is critical, and the client has had too many unsent responses for a while.
+/// So an idle connection is never closed.
+pub(super) async fn wait_until_too_slow(connection: &Connection) {
+    let mut pressure = connection.admission.pressure.subscribe();
+    let is_critical = |pressure: &MemoryPressure| *pressure == MemoryPressure::Critical;
+    while pressure.wait_for(is_critical).await.is_ok() {
+        let was_slow = connection.unsent.is_excessive();
+        sleep(CATCH_UP_TIMEOUT).await;
+        if was_slow && connection.unsent.is_excessive() {
+            return;
+        }
+    }
+    // The wait fails only if the sender of the pressure is dropped. The memory is then not known,
+    // so the client is never cut off.
+    pending().await
+}
+
+impl UnresponsiveTimeout {
+    pub(super) fn new() -> Self {
+        UnresponsiveTimeout {
+            blocked: None,
+            last_read: Instant::now(),
+        }
+    }
+
+    pub(super) fn record_read(&mut self) {
+        self.last_read = Instant::now();
+    }
+
+    /// Returns the result of a write, or an error if the socket has been full for too long.
+    pub(super) fn limit<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if written.is_ready() {
+            self.blocked = None;
+            return written;
+        }
+        let new_timeout = || Box::pin(sleep(UNRESPONSIVE_TIMEOUT));
+        let blocked = self.blocked.get_or_insert_with(new_timeout);
+        ready!(blocked.as_mut().poll(context));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Whether a write or a ping has timed out. hyper reports no error for a ping.
+    pub(super) fn has_expired(&self) -> bool {
+        let is_blocked = self
+            .blocked
+            .as_ref()
+            .is_some_and(|blocked| blocked.is_elapsed());
+        is_blocked || self.last_read.elapsed() >= UNRESPONSIVE_TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::auth::client_connection::ClientConnection;
+    use crate::net::admission::connection::Admission;
+    use crate::net::admission::limits::UNSENT_BYTES_MAX;
+    use crate::net::admission::methods::Methods;
+
+    #[tokio::test(start_paused = true)]
+    async fn client_is_cut_off_only_if_it_is_slow_and_memory_is_critical() {
+        let admission = Arc::new(Admission::new(None, Arc::default(), Methods::default()));
+        let pressure = admission.pressure.clone();
+        pressure.send_replace(MemoryPressure::Critical);
+        let client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
+        let connection = admission.connect(Arc::new(client));
+        let is_disconnected = async || {
+            let disconnect = timeout(10 * CATCH_UP_TIMEOUT, wait_until_too_slow(&connection));
+            disconnect.await.is_ok()
+        };
+        assert!(!is_disconnected().await);
+        let _unread = connection
+            .unsent
+            .count(vec![0; UNSENT_BYTES_MAX + 1].into());
+        assert!(is_disconnected().await);
+        pressure.send_replace(MemoryPressure::High);
+        assert!(!is_disconnected().await);
+    }
+}

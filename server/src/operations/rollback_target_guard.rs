@@ -1,0 +1,64 @@
+//! Refuses the teardown of a release that an operator may soon need for a rollback.
+
+use tonic::Status;
+use trimtab_proto::v1::{Alarm, AlarmKind, DescribeRequest};
+use trimtab_registry::command::Teardown;
+use trimtab_registry::name::{GroupName, ServiceName};
+
+use crate::errors::overridable_rejection;
+use crate::operations::Operations;
+
+impl Operations {
+    /// Refuses while a release that has replaced the group has an alarm about its calls, or hasn't
+    /// passed its latest bake.
+    pub(super) async fn check_rollback_target(&self, teardown: &Teardown) -> Result<(), Status> {
+        let Teardown { service, group, .. } = teardown;
+
+        let registry = self.cluster.raft.registry();
+        let successor = registry.service(service).and_then(|service| {
+            let mut weighted = service.route()?.weights.iter().map(|(name, _)| name);
+            weighted.find(|new| {
+                service.is_older(group, new) && service.replaced_by(new).any(|old| old == group)
+            })
+        });
+        let Some(successor) = successor else {
+            return Ok(());
+        };
+
+        let unpassed = registry
+            .service(service)
+            .and_then(|service| registry.unpassed_bake(service, successor));
+        let problem = match unpassed {
+            Some(bake) => format!("its latest bake didn't pass ({})", bake.state),
+            None => match self.find_alarm(service, successor).await? {
+                Some(alarm) => format!("service {service} has an alarm: {}", alarm.message),
+                None => return Ok(()),
+            },
+        };
+
+        let message = format!(
+            "a rollback of {successor} would return to {group}, and {problem}. To take {successor} \
+             back: trimtab rollback {service} {successor}"
+        );
+        Err(overridable_rejection("ignore_alarms", message))
+    }
+
+    async fn find_alarm(
+        &self,
+        service: &ServiceName,
+        group: &GroupName,
+    ) -> Result<Option<Alarm>, Status> {
+        let request = DescribeRequest {
+            service: service.to_string(),
+        };
+        let status = self.monitor.describe(request).await?;
+
+        Ok(status.alarms.into_iter().find(|alarm| match alarm.kind() {
+            AlarmKind::HighErrorRate => true,
+            AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => {
+                alarm.group == group.as_str()
+            }
+            _ => false,
+        }))
+    }
+}

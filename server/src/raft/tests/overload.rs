@@ -1,0 +1,147 @@
+//! Tests of an overloaded replica: it refuses new requests of callers, and completes all others.
+
+use std::pin::pin;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use tokio::task::yield_now;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use trimtab_registry::cluster_version::SUPPORTED;
+use trimtab_registry::command::{Command, ExpireLeases};
+use trimtab_registry::instance::{METADATA_VALUE_BYTES_MAX, Metadata};
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::state::Registry;
+
+use super::super::error::ProposeError;
+use super::super::handle::CALLER_INPUTS_MAX;
+use super::super::request::COMMANDS_MAX;
+use super::super::testing::register;
+use super::recorder::{WAIT_TIMEOUT, wait_for_status};
+use super::single_replica::start_in;
+
+/// An expiry command without leases.
+fn expire_leases() -> Command {
+    Command::ExpireLeases(ExpireLeases::default())
+}
+
+/// Registrations of this number of instances.
+fn registrations(count: usize) -> Vec<Command> {
+    let names = (0..count).map(|number| format!("i{number}"));
+    names.map(|name| register("catalog", &name)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_queue_refuses_callers_but_no_lease_expiry_and_no_operator() {
+    let directory = tempfile::tempdir().expect("tempdir");
+    let (handle, recorder) = start_in(directory.path());
+    wait_for_status(&handle, |status| status.is_caught_up_leader).await;
+    let resume = recorder.block();
+    let first = handle.clone();
+    let first = tokio::spawn(async move { first.propose(register("catalog", "first")).await });
+    // The Raft thread is blocked at the first change, so these reads fill its queue.
+    while handle.check_capacity(1).is_ok() {
+        let reader = handle.clone();
+        tokio::spawn(async move { reader.read_barrier().await });
+        yield_now().await;
+    }
+    let rejected = handle.propose(register("catalog", "late")).await;
+    assert!(
+        matches!(rejected, Err(ProposeError::Overloaded { .. })),
+        "{rejected:?}"
+    );
+    let lessor = handle.clone();
+    let expiry = tokio::spawn(async move { lessor.propose_expiry(&expire_leases()).await });
+    // Polled once, so that both are in the queue while it is full.
+    let mut change = pin!(handle.propose(Command::SetClusterVersion(SUPPORTED)));
+    let mut revision = pin!(handle.revision());
+    let early = (
+        change.as_mut().now_or_never(),
+        revision.as_mut().now_or_never(),
+    );
+    assert!(matches!(early, (None, None)), "{early:?}");
+
+    resume.send(()).expect("it waits");
+    change.await.expect("is applied");
+    revision.await.expect("is answered");
+    let expiry = timeout(WAIT_TIMEOUT, expiry).await.expect("is taken");
+    let expiry = expiry.expect("no panic");
+    assert!(
+        matches!(expiry, Ok(Outcome::LeasesExpired(_))),
+        "{expiry:?}"
+    );
+    first.await.expect("no panic").expect("is applied");
+    let again = handle.propose(register("catalog", "late")).await;
+    assert!(again.is_ok(), "{again:?}");
+    assert!(handle.check_capacity(CALLER_INPUTS_MAX).is_ok());
+    assert!(handle.check_capacity(CALLER_INPUTS_MAX + 1).is_err());
+    handle.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_reads_do_not_hold_up_a_change() {
+    let directory = tempfile::tempdir().expect("tempdir");
+    let (handle, _) = start_in(directory.path());
+    wait_for_status(&handle, |status| status.is_caught_up_leader).await;
+    let changed = CancellationToken::new();
+    let runtime = tokio::runtime::Handle::current();
+    let reads: Vec<_> = (0..10)
+        .map(|_| {
+            let (handle, changed) = (handle.clone(), changed.clone());
+            let runtime = runtime.clone();
+            let read = move |_: &Registry| runtime.block_on(changed.cancelled());
+            tokio::spawn(async move { handle.read(read).await })
+        })
+        .collect();
+    handle
+        .propose(register("catalog", "i1"))
+        .await
+        .expect("is applied while they read");
+    changed.cancel();
+    for read in join_all(reads).await {
+        read.expect("no panic").expect("is answered");
+    }
+    handle.shutdown().await;
+}
+
+#[tokio::test]
+async fn commands_of_a_batch_have_results_in_order() {
+    let directory = tempfile::tempdir().expect("tempdir");
+    let (handle, _) = start_in(directory.path());
+    let mut commands = registrations(20);
+    if let Command::Register(rejected) = &mut commands[7] {
+        rejected.instance.status = trimtab_registry::instance::DeclaredStatus::Draining;
+    }
+    let outcomes = handle.propose_many(&commands).await.expect("taken");
+    assert_eq!(outcomes.len(), 20);
+    let mut last = 0;
+    for (index, outcome) in outcomes.iter().enumerate() {
+        match outcome {
+            Ok(Outcome::Registered { lease, .. }) => {
+                assert!(lease.0 > last);
+                last = lease.0;
+            }
+            other => {
+                assert_eq!(index, 7, "{other:?}");
+                assert!(matches!(other, Err(ProposeError::Rejected(_))), "{other:?}");
+            }
+        }
+    }
+    handle.shutdown().await;
+}
+
+#[tokio::test]
+async fn idle_replica_accepts_the_largest_batch_of_large_commands() {
+    let directory = tempfile::tempdir().expect("tempdir");
+    let (handle, _) = start_in(directory.path());
+    let mut commands = registrations(COMMANDS_MAX);
+    for command in &mut commands {
+        if let Command::Register(register) = command {
+            let pair = |number| (format!("k{number}"), "x".repeat(METADATA_VALUE_BYTES_MAX));
+            register.instance.metadata = Metadata::new((0..4).map(pair).collect()).expect("small");
+        }
+    }
+    let outcomes = handle.propose_many(&commands).await.expect("taken");
+    assert!(outcomes.iter().all(Result::is_ok));
+    handle.shutdown().await;
+}

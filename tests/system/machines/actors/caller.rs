@@ -1,0 +1,114 @@
+//! A caller: sends calls all the time, and records which instance answers each call.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::{interval, timeout};
+use trimtab_client::{Balancer, Client, PickInfo};
+use trimtab_proto::demo::v1::GetItemRequest;
+use trimtab_proto::demo::v1::catalog_client::CatalogClient;
+
+use crate::actors::{SERVICE, wait_for_stdin_close};
+use crate::clock;
+use crate::record::{Call, CallResponse, Event, Recorder};
+
+/// The time between two calls. It is short, so that there are usually several calls between two
+/// changes.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+/// A call without an answer within this time counts as failed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// If a call has no answer after this time, the client also sends it to another endpoint. TCP waits
+/// longer before each retransmission, so after packet loss a connection can be silent for longer
+/// than [`REQUEST_TIMEOUT`].
+const HEDGE_AFTER: Duration = Duration::from_secs(2);
+
+/// The maximum number of concurrent calls. A caller starts only 500 calls within [`REQUEST_TIMEOUT`],
+/// so no call waits.
+const IN_FLIGHT_MAX: u32 = 1_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Caller {
+    pub(crate) name: String,
+    pub(crate) endpoints: String,
+}
+
+impl Caller {
+    pub(super) async fn run(self) {
+        let client = Client::builder().name(&self.name).caller_id(&self.name);
+        let client = client
+            .endpoints(&self.endpoints)
+            .build()
+            .expect("valid endpoints");
+        let balancer = client.service(SERVICE).idempotent(true);
+        let balancer = balancer
+            .hedge_after(HEDGE_AFTER)
+            .connect()
+            .await
+            .expect("the registry returns the service");
+        let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
+        tokio::select! {
+            () = call_steadily(&balancer, &slots) => {}
+            () = wait_for_stdin_close() => {}
+        }
+        // All slots are free when the last call has ended.
+        let _all = slots
+            .acquire_many(IN_FLIGHT_MAX)
+            .await
+            .expect("the semaphore is never closed");
+    }
+}
+
+async fn call_steadily(balancer: &Balancer, slots: &Arc<Semaphore>) {
+    let mut ticks = interval(INTERVAL);
+    let mut follows = 0;
+    for item_id in 0.. {
+        ticks.tick().await;
+        let followed = balancer.revision();
+        if followed != follows {
+            follows = followed;
+            let at = clock::now();
+            Recorder.record(&Event::Follows {
+                at,
+                revision: followed,
+            });
+        }
+        let slot = Arc::clone(slots).acquire_owned().await;
+        let balancer = balancer.clone();
+        tokio::spawn(async move {
+            Recorder.record(&Event::Call(call(balancer, item_id, followed).await));
+            drop(slot);
+        });
+    }
+}
+
+async fn call(balancer: Balancer, item_id: u64, followed: u64) -> Call {
+    let started_at = clock::now();
+    let mut catalog = CatalogClient::new(balancer);
+    let result = timeout(
+        REQUEST_TIMEOUT,
+        catalog.get_item(GetItemRequest { item_id }),
+    )
+    .await;
+    let response = match result {
+        Ok(Ok(response)) => Ok(CallResponse {
+            revision: response
+                .extensions()
+                .get::<PickInfo>()
+                .map_or(0, |pick| pick.revision),
+            group: response.get_ref().group.clone(),
+            instance: response.get_ref().instance_id.clone(),
+        }),
+        Ok(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
+        Err(_) => Err(format!("no answer within {REQUEST_TIMEOUT:?}")),
+    };
+    Call {
+        started_at,
+        ended: clock::now(),
+        followed,
+        response,
+    }
+}

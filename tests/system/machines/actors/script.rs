@@ -1,0 +1,240 @@
+//! A deploy script: reads the route, changes weights, rolls back, and records the answers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::{Rng, RngExt};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+use trimtab_admin::AdminClient;
+use trimtab_admin::change::{
+    ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, TOTAL_BASIS_POINTS, Undo,
+};
+use trimtab_client::Error;
+use trimtab_client::registry::Replicas;
+use trimtab_proto::v1::{Route, RouteChange};
+use trimtab_tests::history::{ObservedRoute, Operation, RouteRequest, RouteResponse, Routes};
+
+use crate::actors::{SERVICE, wait_for_stdin_close};
+use crate::clock;
+use crate::record::{Event, Recorder};
+
+/// The maximum time that a script waits until all callers use a change.
+const ACK_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Script {
+    pub(crate) name: String,
+    pub(crate) groups: Vec<String>,
+    pub(crate) endpoints: String,
+}
+
+/// A running script.
+struct ScriptRunner {
+    script: Script,
+    operator: AdminClient,
+    /// The newest revision of the route that the script knows. `None`: the next request is a read.
+    known: Option<u64>,
+}
+
+impl Script {
+    pub(super) async fn run(self) {
+        let cluster = Replicas::parse(&self.endpoints).expect("valid endpoints");
+        let operator = AdminClient::new(cluster.starting_at(rand::random_range(0..9)));
+        let mut work = ScriptRunner {
+            script: self,
+            operator,
+            known: None,
+        };
+        let over = wait_for_stdin_close();
+        tokio::pin!(over);
+        loop {
+            // A request is never cancelled, so that the script records every request.
+            work.send_request().await;
+            let pause = rand::random_range(20..150);
+            tokio::select! {
+                () = &mut over => return,
+                () = sleep(Duration::from_millis(pause)) => {}
+            }
+        }
+    }
+}
+
+// === impl Work ===
+
+impl ScriptRunner {
+    async fn send_request(&mut self) {
+        let rng = rand::random_range(0..100);
+        match self.known {
+            None => self.read().await,
+            Some(_) if rng < 35 => self.read().await,
+            Some(known) if rng < 90 => self.shift((rng < 80).then_some(known)).await,
+            Some(known) => self.roll_back((rng < 98).then_some(known)).await,
+        }
+    }
+
+    async fn read(&mut self) {
+        let called = clock::now();
+        let view = self.operator.resolve(SERVICE, true).await;
+        let request = RouteRequest::Read(vec![SERVICE.to_owned()]);
+        let response = view.map(|view| {
+            self.known = Some(view.route_revision);
+            RouteResponse::Read(observed(view.route_revision, view.route()))
+        });
+        self.record(called, request, response);
+    }
+
+    async fn shift(&mut self, expected: Option<u64>) {
+        let weights = self.weights();
+        let mut shift = ServiceShift::new(SERVICE, ShiftTarget::Weights(weights.clone()));
+        shift.expected_route_revision = expected;
+        let request = RouteRequest::Shift(vec![(SERVICE.to_owned(), expected, text(&weights))]);
+        let called = clock::now();
+        let outcome = self.operator.shift(&[shift], &self.options()).await;
+        let outcome = outcome.map(|response| (response.revision, response.changes));
+        self.record_change(called, request, outcome).await;
+    }
+
+    async fn roll_back(&mut self, expected: Option<u64>) {
+        let target = RollbackTarget {
+            expected_route_revision: expected,
+            ..RollbackTarget::new(SERVICE, Undo::LastChange)
+        };
+        let request = RouteRequest::Undo(SERVICE.to_owned(), expected);
+        let called = clock::now();
+        let outcome = self.operator.rollback(&[target], &self.options()).await;
+        let outcome = outcome.map(|response| (response.revision, response.changes));
+        self.record_change(called, request, outcome).await;
+    }
+
+    fn options(&self) -> ChangeOptions {
+        ChangeOptions {
+            actor: self.script.name.clone(),
+            // Without this, the registry can refuse a change because instances are not ready.
+            force: true,
+            ..ChangeOptions::default()
+        }
+    }
+
+    /// Random weights: all traffic to one group, or a split between two groups.
+    fn weights(&self) -> BTreeMap<String, u32> {
+        let mut rng = rand::rng();
+        let groups = &self.script.groups;
+        let mut any = || groups[rng.random_range(0..groups.len())].clone();
+        let (one, other) = (any(), any());
+        if one == other {
+            return BTreeMap::from([(one, TOTAL_BASIS_POINTS)]);
+        }
+        let share = share(&mut rng);
+        BTreeMap::from([(one, share), (other, TOTAL_BASIS_POINTS - share)])
+    }
+
+    async fn record_change(
+        &mut self,
+        called: u64,
+        request: RouteRequest,
+        outcome: Result<Changes, Error>,
+    ) {
+        let changed = outcome
+            .as_ref()
+            .ok()
+            .filter(|(_, changes)| !changes.is_empty());
+        let revision = changed.map(|(revision, _)| *revision);
+        // If nothing changed, the expected revision can be outdated. The script then reads the
+        // route again.
+        self.known = revision;
+        self.record(called, request, answered(outcome));
+        if let Some(revision) = revision.filter(|_| rand::random_bool(0.5)) {
+            self.confirm(revision).await;
+        }
+    }
+
+    fn record(&self, called: u64, request: RouteRequest, response: Result<RouteResponse, Error>) {
+        let returned = clock::now();
+        let is_read = matches!(request, RouteRequest::Read(_));
+        let known = match response {
+            Ok(response) => Some(response),
+            // The request had no effect, and cannot have one later.
+            Err(error)
+                if is_read || matches!(error, Error::Unavailable { .. } | Error::Conflict(_)) =>
+            {
+                let reason = error.to_string();
+                return Recorder.record(&Event::NotDone {
+                    called,
+                    returned,
+                    reason,
+                });
+            }
+            Err(_) => None,
+        };
+        Recorder.record(&Event::Requested(Operation {
+            called,
+            started: returned,
+            returned: known.is_some().then_some(returned),
+            request,
+            response: known,
+        }));
+    }
+
+    /// Waits until all callers use `revision`, for at most [`ACK_TIMEOUT`]. Records an event
+    /// if they do.
+    async fn confirm(&self, revision: u64) {
+        let mut acks = self.operator.acks(&[SERVICE.to_owned()], revision);
+        let confirmed = async {
+            while let Ok(Some(progress)) = acks.next().await {
+                if progress.complete {
+                    return true;
+                }
+            }
+            false
+        };
+        if timeout(ACK_TIMEOUT, confirmed).await == Ok(true) {
+            let at = clock::now();
+            Recorder.record(&Event::Confirmed { at, revision });
+        }
+    }
+}
+
+// === helpers ===
+
+/// The revision of a shift or a rollback, and the routes that it changed.
+type Changes = (u64, Vec<RouteChange>);
+
+fn share(rng: &mut impl Rng) -> u32 {
+    rng.random_range(1..TOTAL_BASIS_POINTS)
+}
+
+/// Converts the outcome of a change. A refusal and a wrong expected revision are answers. Other
+/// errors stay errors.
+fn answered(outcome: Result<Changes, Error>) -> Result<RouteResponse, Error> {
+    match outcome {
+        Ok((revision, changes)) => Ok(match changes.first() {
+            Some(change) => RouteResponse::Changed(revision, observed(revision, change.after())),
+            None => RouteResponse::Unchanged,
+        }),
+        Err(Error::Rejected(_) | Error::NotReady(_)) => Ok(RouteResponse::Rejected),
+        Err(Error::Conflict(reason)) => mismatch(&reason).ok_or(Error::Conflict(reason)),
+        Err(error) => Err(error),
+    }
+}
+
+/// The answer for a conflict because of a wrong expected revision. `None` for other conflicts. Only
+/// the error message contains the current revision.
+fn mismatch(reason: &str) -> Option<RouteResponse> {
+    let (_, rest) = reason.split_once("is at revision ")?;
+    let (current, _) = rest.split_once(',')?;
+    Some(RouteResponse::Mismatch {
+        service: SERVICE.to_owned(),
+        current: current.parse().ok()?,
+    })
+}
+
+fn observed(revision: u64, route: &Route) -> Routes {
+    let route = text(&route.weights_by_group());
+    Routes::from([(SERVICE.to_owned(), ObservedRoute { revision, route })])
+}
+
+/// The weights of a route as text. Equal routes have equal texts.
+pub(crate) fn text(weights: &BTreeMap<String, u32>) -> String {
+    format!("{weights:?}")
+}
