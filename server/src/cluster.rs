@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -34,7 +35,7 @@ pub const WARMUP_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Cluster {
     /// The id of this replica.
-    pub(crate) id: u64,
+    pub(crate) id: ReplicaId,
     /// Proposes commands and reads the registry.
     pub(crate) raft: Handle,
     /// Connections to the other replicas.
@@ -43,7 +44,7 @@ pub(crate) struct Cluster {
     /// Detects other clusters that know this replica.
     pub(crate) other_clusters: OtherClusters,
     /// The replicas whose outcome hash differs from this one's.
-    pub(crate) diverged_peers: Mutex<BTreeSet<u64>>,
+    pub(crate) diverged_peers: Mutex<BTreeSet<ReplicaId>>,
     pub(crate) started: Instant,
     /// The end of [`WARMUP_PERIOD`], if this process created the registry.
     pub(crate) warmup_until: Option<Instant>,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::source::SourceName;
 use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::roles::parse_identity;
@@ -55,7 +56,7 @@ const NEEDS_TLS: &str = "other machines can reach this address. Make certificate
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum InitialCluster {
     /// Create a cluster with these members, this replica included.
-    New(BTreeMap<u64, String>),
+    New(BTreeMap<ReplicaId, String>),
     /// Join the cluster at these addresses, after it has added this replica.
     Join(Vec<String>),
 }
@@ -63,7 +64,7 @@ pub enum InitialCluster {
 /// Valid settings of a replica.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub id: u64,
+    pub id: ReplicaId,
     pub listen: SocketAddr,
     pub listeners: Listeners,
     pub eureka: EurekaSettings,
@@ -73,7 +74,7 @@ pub struct Config {
     pub console: ConsoleSettings,
     /// Founders of the cluster and their addresses, this replica included. After the cluster was
     /// created, the log defines the members, and this map only gives their current addresses.
-    pub members: BTreeMap<u64, String>,
+    pub members: BTreeMap<ReplicaId, String>,
     /// Replicas of the cluster to join. Empty: create a cluster.
     pub join: Vec<String>,
     /// The directory that holds the log and snapshots.
@@ -113,8 +114,7 @@ impl ServeArgs {
         let election_timeout = self.election_timeout()?;
         let tls = self.tls_settings()?.map(Arc::new);
 
-        let id = self.id.unwrap_or(1);
-        if id == 0 {
+        let id = ReplicaId(self.id.unwrap_or(1)); if id == ReplicaId::NONE {
             return Err(invalid("--id", "0", "replicas are numbered from 1"));
         }
 

@@ -357,7 +357,7 @@ fn local_replica(config: &Config, storage: &Storage, bound: SocketAddr) -> Local
         advertised => advertised.to_owned(),
     };
     LocalReplica {
-        id: identity.replica_id,
+        id: identity.replica(),
         cluster_id: identity.cluster_id,
         contact: Member {
             address,

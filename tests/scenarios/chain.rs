@@ -15,7 +15,7 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::server::Server;
 
-use crate::rules::{as_tester, ask, tester_to};
+use crate::rules::{as_tester, send, tester_to};
 
 /// An instance that calls the next service. It responds with its own group and those that follow.
 struct Link {
@@ -30,7 +30,7 @@ impl Catalog for Link {
         _: Request<GetItemRequest>,
     ) -> Result<Response<GetItemResponse>, Status> {
         let next = self.next.clone();
-        let call = async move { ask(&next, Request::new(GetItemRequest::default())).await };
+        let call = async move { send(&next, Request::new(GetItemRequest::default())).await };
         let others = if self.group == "edge" {
             call.await
         } else {
@@ -86,9 +86,9 @@ async fn chain_stays_in_the_new_releases_whatever_their_names() {
 
     cluster.set_rules("cart", vec![tester_to("v2")]).await;
     cluster.set_rules("prices", vec![tester_to("v10")]).await;
-    assert_eq!(ask(&gateway, as_tester()).await.expect("a response"), new);
+    assert_eq!(send(&gateway, as_tester()).await.expect("a response"), new);
     let plain = || Request::new(GetItemRequest::default());
-    assert_eq!(ask(&gateway, plain()).await.expect("a response"), old);
+    assert_eq!(send(&gateway, plain()).await.expect("a response"), old);
 
     cluster.shift("cart", &[("v1", 8_000), ("v2", 2_000)]).await;
     cluster
@@ -103,8 +103,8 @@ async fn chain_stays_in_the_new_releases_whatever_their_names() {
             request.extensions_mut().insert(key);
             request
         };
-        let path = ask(&gateway, request()).await.expect("a response");
-        let direct = ask(&last, request()).await.expect("a response");
+        let path = send(&gateway, request()).await.expect("a response");
+        let direct = send(&last, request()).await.expect("a response");
         assert!(path.ends_with(&direct), "user {user}: {path}, and {direct}");
         *users.entry(path).or_default() += 1;
     }

@@ -21,6 +21,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::route::{WHOLE, Weights};
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::{Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 use trimtab_server::callers::views::encode::encode_view;
 use trimtab_server::callers::views::fallback::Coverage;
@@ -95,7 +96,7 @@ impl World {
                 registered_by: Identity::default(),
             },
             ttl: Ttl::default(),
-            at_ms: 0,
+            at: Timestamp::UNIX_EPOCH,
             known_route: None,
             started: None,
         }));
@@ -111,7 +112,7 @@ impl World {
                 lease: lease.clone(),
                 status,
                 sequence: 0,
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
                 reason: Reason::default(),
             })
         };
@@ -203,7 +204,7 @@ fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
                 service: service(),
                 group: name(at),
                 predecessors: false,
-                end_streams_after_ms: 0,
+                end_streams_after: Duration::ZERO,
                 expected: None,
                 change: change(),
             }));

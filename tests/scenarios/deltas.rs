@@ -19,6 +19,7 @@ use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::{Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::api::grpc::watch_protocol::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
 use trimtab_server::callers::views::encode::encode_view;
@@ -154,7 +155,7 @@ impl Fixture {
                     registered_by: Identity::default(),
                 },
                 ttl: Ttl::default(),
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
                 known_route: None,
                 started: None,
             }),
@@ -166,12 +167,12 @@ impl Fixture {
                     _ => DeclaredStatus::Draining,
                 },
                 sequence: 0,
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
                 reason: Reason::default(),
             }),
             Step::Leave { id } => Command::Deregister(Deregister {
                 lease: self.lease(id),
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
                 identity: Identity::default(),
                 exit_code: None,
             }),

@@ -12,6 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::task::JoinHandle;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::AdminClient;
 use trimtab_admin::watch::WatchEvent;
 use trimtab_client::Error;
@@ -443,7 +444,7 @@ async fn replica_accepts_the_only_other_member_although_it_does_not_know_it() {
     // Replica 3 knows 1 and 2 as members. Its vote is needed for a leader.
     cluster.stop(2).await;
     let mut config = cluster.initial_member_config(3);
-    config.members.remove(&4);
+    config.members.remove(&ReplicaId(4));
     let node = Node::start(config).await.expect("replica starts");
     let has_it = |served: &BTreeSet<String>| served.contains("a");
     eventually(

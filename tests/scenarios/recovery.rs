@@ -14,6 +14,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tonic::Code;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
 use trimtab_client::Error;
@@ -22,6 +23,7 @@ use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{RaftRequest, SnapshotFileSource};
 use trimtab_proto::v1::{DeregisterRequest, InstanceDetail, InstanceStatus};
 use trimtab_proto::view::ServiceView;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::node::Node;
 use trimtab_server::raft::backup::data_dir::StoppedReplica;
 use trimtab_server::raft::backup::file::SnapshotFile;
@@ -117,7 +119,7 @@ async fn restore_cluster(
 ) -> (Node, AdminClient) {
     let address = cluster.address(at);
     let plan = RestoreOptions {
-        replica_id: 1,
+        replica_id: ReplicaId(1),
         advertise: address.to_string(),
         revision_bump: REVISION_BUMP,
         settle,
@@ -206,7 +208,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     assert!(known.last() >= stale.state.registry.applied());
     let state = encode_state(&known.state.membership, &known.state.registry);
     let path = files.path().join("survivor");
-    fs::write(&path, format::encode(&known.header(0), state).concat()).expect("written");
+    fs::write(&path, format::encode(&known.header(Timestamp::UNIX_EPOCH), state).concat()).expect("written");
     let snapshot = SnapshotFile::read(&path).expect("a complete file");
     let old_cluster_id = snapshot.header.cluster_id;
 
@@ -248,7 +250,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let listener = TcpListener::bind(cluster.address(1)).await.expect("free");
     let mut config = config_at(cluster.address(1), &old);
     config.members = (1..=3)
-        .map(|id| (id, cluster.address(id).to_string()))
+        .map(|id| (ReplicaId(id), cluster.address(id).to_string()))
         .collect();
     let ghost = Node::start_on(listener, config).await.expect("starts");
     let (there, here) = (
@@ -500,7 +502,7 @@ async fn a_restored_cluster_grows_to_three_and_bears_the_loss_of_its_first_repli
     cluster.stop(1).await;
     cluster.destroy(1);
     let plan = RestoreOptions {
-        replica_id: 1,
+        replica_id: ReplicaId(1),
         advertise: cluster.address(1).to_string(),
         revision_bump: REVISION_BUMP,
         settle: Duration::ZERO,

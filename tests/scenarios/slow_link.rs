@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::AdminClient;
 use trimtab_client::Client;
 use trimtab_client::registry::Replicas;
@@ -59,7 +60,7 @@ async fn snapshot_that_takes_more_than_a_minute_reaches_a_new_replica() {
     let mut cluster = registry(3).await;
     let link = slow_link(&cluster.reserve(2).to_string());
     let mut config = cluster.join_config(2);
-    config.members.insert(2, link.address());
+    config.members.insert(ReplicaId(2), link.address());
     let starting = tokio::spawn(Node::start(config));
     let operator = cluster.operator();
     let add = async || operator.add_replica(&link.address()).await;

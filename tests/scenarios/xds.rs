@@ -22,7 +22,7 @@ use trimtab_proto::xds::load_stats::v3::{
 use trimtab_proto::xds::v1::RouteConfiguration;
 use trimtab_server::adapters::xds::names::Type;
 use trimtab_server::callers::callers_file;
-use trimtab_server::cluster::NEW_FOR;
+use trimtab_server::cluster::WARMUP_PERIOD;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 
@@ -251,7 +251,7 @@ async fn xds_client_with_view_is_answered_when_registry_is_no_longer_new() {
     let newcomer = async { Ads::open(address).await.begin("catalog/v1").await };
     let (mut resumed, ()) = tokio::join!(Ads::open_with(address, resumed), newcomer);
     resumed.begin("catalog/v1").await;
-    assert!(started.elapsed() >= NEW_FOR, "{:?}", started.elapsed());
+    assert!(started.elapsed() >= WARMUP_PERIOD, "{:?}", started.elapsed());
 }
 
 /// gRPC clients may need up to 144 seconds to connect again.

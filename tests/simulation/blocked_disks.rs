@@ -1,5 +1,8 @@
 //! Blocks the disk of a replica, and checks that its callers leave.
 
+use trimtab_registry::replica::ReplicaId;
+
+use crate::machines::machine_index;
 use crate::host::Host;
 use crate::packet::Node;
 use crate::world::World;
@@ -9,18 +12,18 @@ const LEAVE_WITHIN_TICKS: u64 = 100;
 
 impl World {
     /// Often this is the disk of the leader.
-    pub(crate) fn block_disk(&mut self, replica: u64) {
+    pub(crate) fn block_disk(&mut self, replica: ReplicaId) {
         let leader = self.current_leader().filter(|_| self.rng.per_mille(500));
-        let machine = &mut self.machines[leader.unwrap_or(replica) as usize - 1];
+        let machine = &mut self.machines[machine_index(leader.unwrap_or(replica))];
         machine.blocked_until = self.now + self.rng.between(500, 15_000);
         machine.host.iter_mut().for_each(Host::block);
         self.counts.blocked_disks += 1;
     }
 
     /// Runs at each tick of a replica.
-    pub(crate) fn check_serving(&mut self, replica: u64) -> Result<(), String> {
+    pub(crate) fn check_serving(&mut self, replica: ReplicaId) -> Result<(), String> {
         let leader = self.leader_of_others(replica);
-        let machine = &mut self.machines[replica as usize - 1];
+        let machine = &mut self.machines[machine_index(replica)];
         let Some(host) = &mut machine.host else {
             return Ok(());
         };
@@ -44,7 +47,7 @@ impl World {
     }
 
     /// The leader of a current replica that would answer this one.
-    fn leader_of_others(&self, replica: u64) -> Option<u64> {
+    fn leader_of_others(&self, replica: ReplicaId) -> Option<ReplicaId> {
         let reaches = |from, to| {
             let (from, to) = (Node::Replica(from), Node::Replica(to));
             self.network.partitioned_until(self.now, from, to).is_none()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::watch_request::Kind as RequestKind;
 use trimtab_tests::simulated_caller::{Caller as Core, ConnectionState};
 
@@ -248,7 +249,7 @@ impl World {
                 .iter()
                 .for_each(|service| caller.core.forget_view(service));
         }
-        let replica = caller.core.open(Duration::from_millis(self.now)) as u64 + 1;
+        let replica = ReplicaId(caller.core.open(Duration::from_millis(self.now)) as u64 + 1);
         let stream = self.open_stream(number, replica);
         let caller = &mut self.callers[number];
         caller.previous_stream = caller.stream.replace(stream);

@@ -91,7 +91,7 @@ impl Log for World {
 
         // Like a client, it tries another replica if one is slow or has been removed.
         for _ in 0..300 {
-            let replica = self.rng.between(1, self.replicas());
+            let replica = self.rng.replica(self.replicas());
             let mut out = Outbox::default();
             out.call(Node::Operator, replica, 0, Request::Propose(bytes.clone()));
             self.dispatch(Node::Operator, out, 0);

@@ -1,5 +1,8 @@
 //! The failures of a run. The seed decides which kinds of failures a run has.
 
+use trimtab_registry::replica::ReplicaId;
+
+use crate::machines::machine_index;
 use crate::disk::Disk;
 use crate::fleet::{Degradation, Instance, Lifecycle, ZONES};
 use crate::host::campaign_now;
@@ -53,7 +56,7 @@ impl World {
         if self.kinds & (1 << kind) == 0 {
             return Ok(());
         }
-        let replica = self.rng.between(1, self.replicas());
+        let replica = self.rng.replica(self.replicas());
         match kind {
             0 => self.degrade_network(),
             1 => self.isolate(replica, true),
@@ -82,10 +85,10 @@ impl World {
     }
 
     /// Cuts a replica off from all others, in one or both directions.
-    fn isolate(&mut self, replica: u64, both: bool) {
+    fn isolate(&mut self, replica: ReplicaId, both: bool) {
         let until = self.now + self.rng.between(200, 6_000);
         let outward = self.rng.per_mille(500);
-        for other in 1..=self.replicas() {
+        for other in self.replica_ids() {
             let (here, there) = (Node::Replica(replica), Node::Replica(other));
             if both || outward {
                 self.network.partition(here, there, until);
@@ -99,9 +102,9 @@ impl World {
 
     /// Cuts a replica off from another replica, an instance or a caller.
     fn partition_pair(&mut self) {
-        let replica = Node::Replica(self.rng.between(1, self.replicas()));
+        let replica = Node::Replica(self.rng.replica(self.replicas()));
         let other = match self.rng.between(0, 3) {
-            0 | 1 => Node::Replica(self.rng.between(1, self.replicas())),
+            0 | 1 => Node::Replica(self.rng.replica(self.replicas())),
             2 => Node::Instance(self.rng.index(self.fleet.len())),
             _ => Node::Caller(self.rng.index(self.callers.len())),
         };
@@ -119,10 +122,10 @@ impl World {
     }
 
     /// A replica hands leadership over or shuts down gracefully. Often this is the leader.
-    fn stop_gracefully(&mut self, replica: u64) -> Result<(), String> {
+    fn stop_gracefully(&mut self, replica: ReplicaId) -> Result<(), String> {
         let leader = (self.current_leader()).filter(|_| self.rng.per_mille(600));
         let replica = leader.unwrap_or(replica);
-        let host = self.machines[replica as usize - 1].host.as_ref();
+        let host = self.machines[machine_index(replica)].host.as_ref();
         self.counts.transfers += u64::from(host.is_some_and(|host| host.is_leader()));
         if host.is_none_or(|host| host.stopping) {
             return Ok(());
@@ -154,30 +157,30 @@ impl World {
         self.counts.partitions += 1;
     }
 
-    pub(crate) fn crash_if_up(&mut self, replica: u64) {
+    pub(crate) fn crash_if_up(&mut self, replica: ReplicaId) {
         // A crash of the leader has the most effect, so it is chosen often.
         let leader = self.current_leader().filter(|_| self.rng.per_mille(500));
         let replica = leader.unwrap_or(replica);
-        if self.machines[replica as usize - 1].host.is_some() {
+        if self.machines[machine_index(replica)].host.is_some() {
             self.crash(replica);
         }
     }
 
     /// The process is killed in the middle of one of its next writes.
-    fn crash_during_write(&mut self, replica: u64) {
+    fn crash_during_write(&mut self, replica: ReplicaId) {
         let operations = self.rng.between(0, 25);
-        let machine = &mut self.machines[replica as usize - 1];
+        let machine = &mut self.machines[machine_index(replica)];
         if machine.host.is_some() && machine.bad_until <= self.now {
             machine.crashes_during_write = true;
             machine.disk.lose_power_after(operations);
         }
     }
 
-    fn break_disk(&mut self, replica: u64) {
+    fn break_disk(&mut self, replica: ReplicaId) {
         let until = self.now + self.rng.between(300, 4_000);
         let operations = self.rng.between(0, 25);
         let is_full = self.rng.per_mille(400);
-        let machine = &mut self.machines[replica as usize - 1];
+        let machine = &mut self.machines[machine_index(replica)];
         if machine.crashes_during_write {
             return;
         }
@@ -191,12 +194,12 @@ impl World {
         self.at(until, Event::Repaired { replica });
     }
 
-    fn slow_disk(&mut self, replica: u64) {
+    fn slow_disk(&mut self, replica: ReplicaId) {
         let until = self.now + self.rng.between(500, 6_000);
-        self.machines[replica as usize - 1].slow_until = until;
+        self.machines[machine_index(replica)].slow_until = until;
     }
 
-    fn pause_replica(&mut self, replica: u64) {
+    fn pause_replica(&mut self, replica: ReplicaId) {
         let longest = [800, 3_000, 15_000][self.rng.index(3)];
         let length = self.rng.between(100, longest);
         self.pause(replica, length);
@@ -252,8 +255,8 @@ impl World {
         if self.rng.per_mille(700) {
             return;
         }
-        for replica in 1..=self.replicas() {
-            if self.machines[replica as usize - 1].host.is_some() {
+        for replica in self.replica_ids() {
+            if self.machines[machine_index(replica)].host.is_some() {
                 self.crash(replica);
             }
         }
@@ -261,16 +264,16 @@ impl World {
 
     /// Cuts all instances of a zone off from one or all replicas, often for longer than their TTL.
     /// The instances stay alive, and register again afterwards.
-    fn partition_zone(&mut self, replica: u64) {
+    fn partition_zone(&mut self, replica: ReplicaId) {
         let zone = ZONES[self.rng.index(ZONES.len())];
         let until = self.now + self.rng.between(1_000, 12_000);
         let replicas = if self.rng.per_mille(500) {
             1..=self.replicas()
         } else {
-            replica..=replica
+            replica.0..=replica.0
         };
         for instance in self.fleet.iter().filter(|instance| instance.zone() == zone) {
-            for replica in replicas.clone() {
+            for replica in replicas.clone().map(ReplicaId) {
                 let (here, there) = (instance.node(), Node::Replica(replica));
                 self.network.partition(here, there, until);
                 self.network.partition(there, here, until);
@@ -301,7 +304,7 @@ impl World {
 
     /// Called after a replica entered a new term. The replica may crash now. If it voted, another
     /// candidate may ask for its vote in the same term.
-    pub(crate) fn after_vote(&mut self, replica: u64, voted_for: Option<u64>) {
+    pub(crate) fn after_vote(&mut self, replica: ReplicaId, voted_for: Option<ReplicaId>) {
         if self.healed {
             return;
         }
@@ -320,11 +323,11 @@ impl World {
     /// The voter crashes and restarts at once. The candidate is cut off, so that no replica learns
     /// that it won. Another replica is told to start an election now, with a message from the
     /// leader that it knew. It does so in the same term.
-    fn rival(&mut self, voter: u64, candidate: u64) {
-        let others = (1..=self.replicas()).filter(|id| ![voter, candidate].contains(id));
-        let others: Vec<u64> = others.collect();
+    fn rival(&mut self, voter: ReplicaId, candidate: ReplicaId) {
+        let others = self.replica_ids().filter(|id| ![voter, candidate].contains(id));
+        let others: Vec<ReplicaId> = others.collect();
         let until = self.now + self.rng.between(200, 700);
-        for other in (1..=self.replicas()).filter(|id| *id != candidate) {
+        for other in self.replica_ids().filter(|id| *id != candidate) {
             let (from, to) = (Node::Replica(candidate), Node::Replica(other));
             self.network.partition(from, to, until);
         }
@@ -334,11 +337,11 @@ impl World {
             return;
         }
         let rival = others[self.rng.index(others.len())];
-        let Some(host) = &self.machines[rival as usize - 1].host else {
+        let Some(host) = &self.machines[machine_index(rival)].host else {
             return;
         };
         let from = match host.leader_id() {
-            0 => voter,
+            ReplicaId::NONE => voter,
             leader => leader,
         };
         // A replica that waits to join has no term, and gets no message.
@@ -346,7 +349,7 @@ impl World {
             return;
         }
         self.counts.rivals += 1;
-        let disk_of = |id: u64| self.machines[id as usize - 1].disk_id;
+        let disk_of = |id: ReplicaId| self.machines[machine_index(id)].disk_id;
         let disks = (disk_of(from), disk_of(rival));
         let packet = campaign_now(from, rival, host.replica().term(), disks);
         let event = Event::Arrive {
@@ -359,7 +362,7 @@ impl World {
 
     /// Changes a bit on the disk of a stopped replica. Only a minority of a quorum may lose data,
     /// so this is always the same replica.
-    pub(crate) fn corrupt_disk(&mut self, replica: u64) {
+    pub(crate) fn corrupt_disk(&mut self, replica: ReplicaId) {
         // The effect of a changed bit must not count as the discovery of a planted bug.
         let is_wanted = self.setup.planted.is_none() && self.kinds & (1 << BIT_FLIPS) != 0;
         let happens = !self.healed && is_wanted;
@@ -367,7 +370,7 @@ impl World {
         if happens && may && self.rng.per_mille(300) {
             self.flipped = Some(replica);
             self.counts.bit_flips += 1;
-            let disk = &self.machines[replica as usize - 1].disk;
+            let disk = &self.machines[machine_index(replica)].disk;
             flip_bit(disk, &mut self.rng);
         }
     }
@@ -376,9 +379,9 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.healed = true;
         self.network.heal();
-        for replica in 1..=self.replicas() {
+        for replica in self.replica_ids() {
             let now = self.now;
-            let machine = &mut self.machines[replica as usize - 1];
+            let machine = &mut self.machines[machine_index(replica)];
             machine.paused_until = machine.paused_until.min(now);
             machine.slow_until = 0;
             machine.blocked_until = 0;

@@ -4,6 +4,7 @@ mod machines;
 
 use std::num::NonZeroU32;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{
     Command, Deregister, KnownRoute, Register, RegisterBatch, SetStatus,
 };
@@ -13,6 +14,7 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::raft::entry::encode_command;
 
 use self::machines::Batch;
@@ -56,7 +58,7 @@ pub(crate) struct Instance {
     starting: bool,
     pub(crate) replicas: u64,
     /// The replica that it uses.
-    pub(crate) replica: u64,
+    pub(crate) replica: ReplicaId,
     requests: u64,
     /// The call that it waits for, and the deadline.
     waits: Option<(u64, u64)>,
@@ -106,7 +108,7 @@ impl Instance {
             lease: None,
             starting: rng.per_mille(300),
             replicas,
-            replica: rng.between(1, replicas),
+            replica: rng.replica(replicas),
             requests: 0,
             waits: None,
             batch: Batch::new(),
@@ -185,7 +187,7 @@ impl Instance {
             }
             // There was no answer, so try another replica.
             self.stream_broke(out);
-            self.replica = self.replica % self.replicas + 1;
+            self.replica = ReplicaId(self.replica.0 % self.replicas + 1);
             self.waits = None;
         }
         match (&self.lease, self.life) {
@@ -197,7 +199,7 @@ impl Instance {
                     now,
                     &Command::Deregister(Deregister {
                         lease,
-                        at_ms: 0,
+                        at: Timestamp::UNIX_EPOCH,
                         identity: Identity::default(),
                         exit_code: None,
                     }),
@@ -212,7 +214,7 @@ impl Instance {
                         lease,
                         status,
                         sequence: 0,
-                        at_ms: now,
+                        at: Timestamp::from_millis(now),
                         reason: Reason::default(),
                     }),
                     out,
@@ -243,7 +245,7 @@ impl Instance {
             Reply::Decided { result, .. } => self.decided(now, result),
             _ => {
                 // The replica did nothing, or does not know the result. Try another replica.
-                self.replica = self.replica % self.replicas + 1;
+                self.replica = ReplicaId(self.replica.0 % self.replicas + 1);
             }
         }
     }
@@ -299,7 +301,7 @@ impl Instance {
             service: self.service.clone(),
             instance: self.spec(),
             ttl: self.ttl,
-            at_ms: now,
+            at: Timestamp::from_millis(now),
             known_route: self.known_route.clone(),
             started: Some(self.read_revision),
         }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use raft::eraftpb::{Entry, MessageType};
 use tokio::sync::oneshot::channel;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::WatchResponse;
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::LeaseKey;
@@ -68,7 +69,7 @@ const SEGMENT_BYTES: usize = 8 << 10;
 #[derive(Debug, Clone)]
 pub(crate) struct Setup {
     pub(crate) seed: u64,
-    pub(crate) initial_members: BTreeMap<u64, Member>,
+    pub(crate) initial_members: BTreeMap<ReplicaId, Member>,
     pub(crate) snapshot_count: u64,
     pub(crate) trailing_entries: u64,
     pub(crate) leases: LeaseSettings,
@@ -94,7 +95,7 @@ pub(crate) struct Effects {
     pub(crate) flows: Vec<(u64, Option<WatchResponse>)>,
     pub(crate) rounds: Vec<AppliedRound>,
     /// The candidate that it voted for.
-    pub(crate) voted_for: Option<u64>,
+    pub(crate) voted_for: Option<ReplicaId>,
     /// Leases whose expiry was proposed, and the encoded command.
     pub(crate) proposed_expiries: Vec<(Vec<LeaseKey>, Bytes)>,
     /// The moves of rollouts that it decided.
@@ -104,7 +105,7 @@ pub(crate) struct Effects {
 /// What a process starts with: its replica and its disk.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StartParams<'a> {
-    pub(crate) id: u64,
+    pub(crate) id: ReplicaId,
     /// The number of the process. It grows with each start of the replica.
     pub(crate) life: u64,
     pub(crate) disk: &'a Disk,
@@ -146,7 +147,7 @@ pub(crate) struct Host {
     setup: Setup,
     /// Its role after the last round.
     role: Role,
-    leader_id: u64,
+    leader_id: ReplicaId,
     is_caught_up: bool,
     /// Whether its disk has failed, and it waits until the disk works again.
     pub(crate) is_halted: bool,
@@ -217,7 +218,7 @@ impl Host {
         let mut store = SimulatedStore::new(storage, disk.clone(), setup.planted, views);
         let saved = store.load().map_err(|e| text(&e))?;
         let saved = saved.ok_or("nothing was founded")?;
-        let incarnation = id * 1_000_000 + life;
+        let incarnation = id.0 * 1_000_000 + life;
         let config = ReplicaConfig {
             election_ticks: ELECTION_TICKS,
             snapshot_count: setup.snapshot_count,
@@ -233,7 +234,7 @@ impl Host {
         let wake_flag = Arc::new(WakeFlag(AtomicBool::new(false)));
         let mut host = Self {
             role: Role::Follower,
-            leader_id: 0,
+            leader_id: ReplicaId::NONE,
             is_caught_up: false,
             is_halted: false,
             setup: setup.clone(),
@@ -281,11 +282,11 @@ impl Host {
         }
     }
 
-    pub(crate) fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> ReplicaId {
         self.replica().id()
     }
 
-    pub(crate) fn leader_id(&self) -> u64 {
+    pub(crate) fn leader_id(&self) -> ReplicaId {
         self.leader_id
     }
 
@@ -412,12 +413,12 @@ impl Host {
     fn collect(&mut self, before: u64) {
         let messages = std::mem::take(&mut self.engine.parts().transport.messages);
         for (to_disk, message) in messages {
-            let to = Node::Replica(message.to);
+            let to = Node::Replica(ReplicaId(message.to));
             let is_snapshot = message.msg_type == MessageType::MsgSnapshot as i32;
             let is_proposal = message.msg_type == MessageType::MsgPropose as i32;
             let is_vote = message.msg_type == MessageType::MsgRequestVoteResponse as i32;
             if is_vote && !message.reject {
-                self.done.voted_for = Some(message.to);
+                self.done.voted_for = Some(ReplicaId(message.to));
             }
             let bytes = Bytes::from(message.encode_to_vec());
             let packet = Packet::Raft {
@@ -447,7 +448,7 @@ impl Host {
             self.send_going_away();
             self.check_removal();
         }
-        if self.leader_id != 0 && !self.is_halted {
+        if self.leader_id != ReplicaId::NONE && !self.is_halted {
             self.leaderless_since = None;
             return self.send_possibly_stale(self.serving() != Serving::Yes);
         }

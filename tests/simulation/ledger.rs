@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{LeaseKey, Ttl};
@@ -131,7 +132,7 @@ pub(crate) struct Ledger {
     /// All views of the run, by service and first revision. `None`: the service had ended.
     views: BTreeMap<(ServiceName, u64), Option<RecordedView>>,
     /// The leader of each term.
-    leaders: BTreeMap<u64, u64>,
+    leaders: BTreeMap<u64, ReplicaId>,
     /// The current time. `times` has the time at which each entry was first applied.
     pub(crate) now: u64,
     times: BTreeMap<u64, u64>,
@@ -191,7 +192,7 @@ impl Ledger {
     }
 
     /// Records the leader of a term. Fails if another replica leads in the same term.
-    pub(crate) fn record_leader(&mut self, term: u64, replica: u64) -> Result<(), String> {
+    pub(crate) fn record_leader(&mut self, term: u64, replica: ReplicaId) -> Result<(), String> {
         let first = *self.leaders.entry(term).or_insert(replica);
         if first != replica {
             return Err(format!("{first} and {replica} both lead in term {term}"));

@@ -13,6 +13,7 @@ use trimtab_registry::command::{Command, KnownRoute};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 use trimtab_server::callers::views::encode::encode_view;
 
@@ -70,7 +71,7 @@ impl LostRegistry {
         Some(Box::new(KnownRoute {
             cluster: CLUSTER,
             revision: view.route_revision,
-            received_at_ms: 0,
+            received_at: Timestamp::UNIX_EPOCH,
             weights: view.route.weights.clone(),
             policy: view.route.policy,
             rules: view.route.rules.clone(),
@@ -78,7 +79,7 @@ impl LostRegistry {
             rolled_back: Vec::new(),
             release_order: view.release_order.clone(),
             baseline: view.baseline,
-            first_registration_at_ms: view.first_registration_at_ms,
+            first_registration_at: view.first_registration_at,
         }))
     }
 

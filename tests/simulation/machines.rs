@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::ServiceName;
 use trimtab_server::raft::error::FatalError;
 
@@ -22,7 +23,7 @@ const CATCH_UP_TICKS_MAX: u64 = 2;
 
 /// The machine of a replica, whether or not its process runs.
 pub(crate) struct ReplicaMachine {
-    pub(crate) id: u64,
+    pub(crate) id: ReplicaId,
     pub(crate) disk: Disk,
     /// The id by which the other replicas know the disk.
     pub(crate) disk_id: u64,
@@ -56,11 +57,11 @@ pub(crate) struct ReplicaMachine {
 }
 
 impl ReplicaMachine {
-    pub(crate) fn new(id: u64, rng: &mut SimRng) -> Self {
+    pub(crate) fn new(id: ReplicaId, rng: &mut SimRng) -> Self {
         Self {
             id,
             disk: Disk::default(),
-            disk_id: 10 + id,
+            disk_id: 10 + id.0,
             is_initial_member: true,
             life: 0,
             host: None,
@@ -94,8 +95,8 @@ impl ReplicaMachine {
 }
 
 impl World {
-    pub(crate) fn tick(&mut self, replica: u64, life: u64) -> Result<(), String> {
-        let machine = &self.machines[replica as usize - 1];
+    pub(crate) fn tick(&mut self, replica: ReplicaId, life: u64) -> Result<(), String> {
+        let machine = &self.machines[machine_index(replica)];
         if machine.life != life {
             return Ok(());
         }
@@ -108,8 +109,8 @@ impl World {
     }
 
     /// Ends a process that was told to stop, when it has nothing left to do.
-    fn end_if_stopped(&mut self, replica: u64) {
-        let machine = &mut self.machines[replica as usize - 1];
+    fn end_if_stopped(&mut self, replica: ReplicaId) {
+        let machine = &mut self.machines[machine_index(replica)];
         let has_stopped =
             (machine.host.as_ref()).is_some_and(|host| host.stopping && host.has_stopped());
         if !has_stopped {
@@ -131,15 +132,15 @@ impl World {
         self.at(self.now + wait, Event::Restart { replica });
     }
 
-    fn end_streams_of(&mut self, replica: u64) {
+    fn end_streams_of(&mut self, replica: ReplicaId) {
         for stream in self.streams_of(replica) {
             self.on_peer_exit(stream, true);
         }
     }
 
-    pub(crate) fn check_leases(&mut self, replica: u64, life: u64) -> Result<(), String> {
+    pub(crate) fn check_leases(&mut self, replica: ReplicaId, life: u64) -> Result<(), String> {
         let now = self.now;
-        let machine = &mut self.machines[replica as usize - 1];
+        let machine = &mut self.machines[machine_index(replica)];
         if machine.life != life {
             return Ok(());
         }
@@ -152,8 +153,8 @@ impl World {
         self.with_host(replica, |host| host.check_leases(elapsed))
     }
 
-    pub(crate) fn resume(&mut self, replica: u64) -> Result<(), String> {
-        let machine = &mut self.machines[replica as usize - 1];
+    pub(crate) fn resume(&mut self, replica: ReplicaId) -> Result<(), String> {
+        let machine = &mut self.machines[machine_index(replica)];
         if machine.paused_until > self.now {
             return Ok(());
         }
@@ -177,9 +178,9 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn restart(&mut self, replica: u64) -> Result<(), String> {
+    pub(crate) fn restart(&mut self, replica: ReplicaId) -> Result<(), String> {
         let now = self.now;
-        let machine = &mut self.machines[replica as usize - 1];
+        let machine = &mut self.machines[machine_index(replica)];
         if machine.host.is_some() || machine.is_out_of_service {
             return Ok(());
         }
@@ -235,10 +236,10 @@ impl World {
     /// Runs `work` on a replica, and processes the results.
     pub(crate) fn with_host(
         &mut self,
-        replica: u64,
+        replica: ReplicaId,
         work: impl FnOnce(&mut Host) -> Result<(), FatalError>,
     ) -> Result<(), String> {
-        let at = replica as usize - 1;
+        let at = machine_index(replica);
         let Some(mut host) = self.machines[at].host.take() else {
             return Ok(());
         };
@@ -338,14 +339,14 @@ impl World {
             return 0;
         }
         let delay = self.rng.between(5, 250);
-        self.pause(at as u64 + 1, delay);
+        self.pause(ReplicaId(at as u64 + 1), delay);
         delay
     }
 
     /// Pauses a process. Messages to it wait.
-    pub(crate) fn pause(&mut self, replica: u64, length: u64) {
+    pub(crate) fn pause(&mut self, replica: ReplicaId, length: u64) {
         let until = self.now + length;
-        let machine = &mut self.machines[replica as usize - 1];
+        let machine = &mut self.machines[machine_index(replica)];
         machine.paused_until = machine.paused_until.max(until);
         self.at(until, Event::Resume { replica });
         if length > 3_000 {
@@ -357,27 +358,27 @@ impl World {
 
     /// A replica that lost synced entries. After a flipped bit this is allowed and counted:
     /// docs/internals/guarantees.md names this limit under "What is not guaranteed".
-    fn on_lost_entries(&mut self, replica: u64, found: DurableState) -> Result<(), String> {
+    fn on_lost_entries(&mut self, replica: ReplicaId, found: DurableState) -> Result<(), String> {
         if self.flipped == Some(replica) {
             self.counts.truncated_logs += 1;
             self.on_corruption(replica);
             return Ok(());
         }
-        let had = self.machines[replica as usize - 1].synced;
+        let had = self.machines[machine_index(replica)].synced;
         Err(format!(
             "replica {replica} had {had:?}, came back with {found:?}"
         ))
     }
 
     /// A replica found its data damaged. It stays stopped until an operator acts.
-    fn on_corruption(&mut self, replica: u64) {
+    fn on_corruption(&mut self, replica: ReplicaId) {
         self.counts.corruption_exits += 1;
         self.take_out_of_service(replica);
     }
 
     /// Stops a process for good.
-    pub(crate) fn take_out_of_service(&mut self, replica: u64) {
-        let machine = &mut self.machines[replica as usize - 1];
+    pub(crate) fn take_out_of_service(&mut self, replica: ReplicaId) {
+        let machine = &mut self.machines[machine_index(replica)];
         machine.host = None;
         machine.is_out_of_service = true;
         machine.life += 1;
@@ -386,7 +387,7 @@ impl World {
     }
 
     /// Kills a process. Data that its disk had not synced may be lost.
-    pub(crate) fn crash(&mut self, replica: u64) {
+    pub(crate) fn crash(&mut self, replica: ReplicaId) {
         let wait = if self.healed {
             10
         } else {
@@ -397,8 +398,8 @@ impl World {
 
     /// Tells other replicas that a process has ended, as its machine does when they connect. Some
     /// are not told, and some are told late, when a new process may already run.
-    fn notify_peers_of_exit(&mut self, replica: u64) {
-        for other in (1..=self.replicas()).filter(|id| *id != replica) {
+    fn notify_peers_of_exit(&mut self, replica: ReplicaId) {
+        for other in self.replica_ids().filter(|id| *id != replica) {
             let (here, there) = (Node::Replica(other), Node::Replica(replica));
             let is_partitioned = self
                 .network
@@ -414,8 +415,8 @@ impl World {
     }
 
     /// Kills a process, and restarts it after `wait` milliseconds.
-    pub(crate) fn crash_for(&mut self, replica: u64, wait: u64) {
-        let machine = &mut self.machines[replica as usize - 1];
+    pub(crate) fn crash_for(&mut self, replica: ReplicaId, wait: u64) {
+        let machine = &mut self.machines[machine_index(replica)];
         cut_power(&machine.disk, &mut self.rng);
         if machine.crashes_during_write {
             machine.crashes_during_write = false;
@@ -438,4 +439,9 @@ impl World {
 fn cut_power(disk: &Disk, rng: &mut SimRng) {
     let kept = [0, 1_000, 200, 900][rng.index(4)];
     disk.crash(|| rng.per_mille(kept));
+}
+
+/// The position of a replica's machine in [`World::machines`].
+pub(crate) fn machine_index(replica: ReplicaId) -> usize {
+    replica.0 as usize - 1
 }

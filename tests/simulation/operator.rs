@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::membership::{Member, Members};
 
+use crate::machines::machine_index;
 use crate::faults::{LOST_DISKS, MEMBERS};
 use crate::host::Host;
 use crate::machines::ReplicaMachine;
@@ -55,7 +57,7 @@ impl World {
             return;
         }
         for _ in 0..SPARES {
-            let id = self.replicas() + 1;
+            let id = ReplicaId(self.replicas() + 1);
             self.add_spare(id);
         }
         let replicas = self.replicas();
@@ -69,7 +71,7 @@ impl World {
     }
 
     /// Adds a machine on which nothing runs yet.
-    fn add_spare(&mut self, id: u64) {
+    fn add_spare(&mut self, id: ReplicaId) {
         let mut machine = ReplicaMachine::new(id, &mut self.rng);
         machine.is_out_of_service = true;
         self.machines.push(machine);
@@ -124,14 +126,14 @@ impl World {
 
     /// Stops replicas that wait to join and will not become members.
     fn stop_stale_joiners(&mut self, members: &Members) {
-        let waits = |id: &u64| {
-            let machine = &self.machines[*id as usize - 1];
+        let waits = |id: &ReplicaId| {
+            let machine = &self.machines[machine_index(*id)];
             let host = machine.host.as_ref();
             host.is_some_and(|host| host.replica().membership().is_empty())
                 && !members.membership.has(*id, machine.disk_id)
                 && members.membership.get(*id).is_none()
         };
-        let waiting: Vec<u64> = (1..=self.replicas()).filter(waits).collect();
+        let waiting: Vec<ReplicaId> = self.replica_ids().filter(waits).collect();
         for id in waiting {
             self.take_out_of_service(id);
         }
@@ -139,8 +141,8 @@ impl World {
 
     /// Starts a replica with an empty disk on an unused machine, and adds it to the members.
     fn add(&mut self, members: &Members) {
-        let idle = |id: &u64| members.membership.get(*id).is_none() && self.is_off(*id);
-        let idle: Vec<u64> = (1..=self.replicas()).filter(idle).collect();
+        let idle = |id: &ReplicaId| members.membership.get(*id).is_none() && self.is_off(*id);
+        let idle: Vec<ReplicaId> = self.replica_ids().filter(idle).collect();
         if idle.is_empty() {
             return;
         }
@@ -154,11 +156,11 @@ impl World {
 
     fn promote(&mut self, members: &Members) {
         let learners = &members.roles.learners;
-        let voters = &members.roles.voters;
+        let voters: Vec<_> = members.voters().collect();
         if learners.is_empty() {
             return;
         }
-        let id = learners[self.rng.index(learners.len())];
+        let id = ReplicaId(learners[self.rng.index(learners.len())]);
         let replaces = voters.len() >= VOTERS_MAX || self.rng.per_mille(500);
         let replaced = voters[self.rng.index(voters.len())];
         let replacing = replaces.then_some(replaced);
@@ -171,9 +173,9 @@ impl World {
     }
 
     fn remove(&mut self, members: &Members) {
-        let all: Vec<u64> = members.membership.iter().map(|(id, _)| id).collect();
+        let all: Vec<ReplicaId> = members.membership.iter().map(|(id, _)| id).collect();
         let id = all[self.rng.index(all.len())];
-        let mut then = members.roles.voters.clone();
+        let mut then: Vec<_> = members.voters().collect();
         then.retain(|voter| *voter != id);
         if self.has_quorum_without(members, &then, None) {
             let force = false;
@@ -182,7 +184,7 @@ impl World {
     }
 
     fn transfer(&mut self, members: &Members) {
-        let voters = &members.roles.voters;
+        let voters: Vec<_> = members.voters().collect();
         let to = voters[self.rng.index(voters.len())];
         self.counts.transfers += 1;
         self.operator.requests += 1;
@@ -192,7 +194,7 @@ impl World {
     /// A machine loses its disk, and restarts with an empty one. Its replica behaves as if it had
     /// not asked the others whether they know it.
     fn lose_disk(&mut self, members: &Members) {
-        let all: Vec<u64> = members.membership.iter().map(|(id, _)| id).collect();
+        let all: Vec<ReplicaId> = members.membership.iter().map(|(id, _)| id).collect();
         let id = all[self.rng.index(all.len())];
         let is_flipped = self.flipped.is_some_and(|flipped| flipped != id);
         if !self.has_kind(LOST_DISKS) || is_flipped || !self.may_lose(id) {
@@ -207,34 +209,34 @@ impl World {
         self.at(self.now + wait, Event::Restart { replica: id });
     }
 
-    fn replace_disk(&mut self, id: u64) -> u64 {
+    fn replace_disk(&mut self, id: ReplicaId) -> u64 {
         self.operator.disks += 1;
         let disk_id = DISK_ID_FIRST + self.operator.disks;
-        self.machines[id as usize - 1].change_disk(disk_id);
+        self.machines[machine_index(id)].change_disk(disk_id);
         self.flipped = self.flipped.filter(|flipped| *flipped != id);
         disk_id
     }
 
-    fn is_off(&self, id: u64) -> bool {
-        self.machines[id as usize - 1].host.is_none()
+    fn is_off(&self, id: ReplicaId) -> bool {
+        self.machines[machine_index(id)].host.is_none()
     }
 
     /// Whether a member will not return, because it has stopped for good or has another disk.
-    fn is_gone(&self, members: &Members, id: u64) -> bool {
-        let machine = &self.machines[id as usize - 1];
+    fn is_gone(&self, members: &Members, id: ReplicaId) -> bool {
+        let machine = &self.machines[machine_index(id)];
         machine.is_out_of_service || !members.membership.has(id, machine.disk_id)
     }
 
     /// Whether the replica with its current disk is not a member: not yet, or not any more.
-    pub(crate) fn is_removed(&self, id: u64) -> bool {
-        let disk_id = self.machines[id as usize - 1].disk_id;
+    pub(crate) fn is_removed(&self, id: ReplicaId) -> bool {
+        let disk_id = self.machines[machine_index(id)].disk_id;
         !self.ledger.members().membership.has(id, disk_id)
     }
 
     /// Whether these voters have a quorum without `lost`, without members that are gone, and
     /// without the replica whose disk may be damaged.
-    fn has_quorum_without(&self, members: &Members, voters: &[u64], lost: Option<u64>) -> bool {
-        let is_lost = |id: &&u64| {
+    fn has_quorum_without(&self, members: &Members, voters: &[ReplicaId], lost: Option<ReplicaId>) -> bool {
+        let is_lost = |id: &&ReplicaId| {
             let is_uncertain = [lost, self.flipped].contains(&Some(**id));
             is_uncertain || members.membership.get(**id).is_some() && self.is_gone(members, **id)
         };
@@ -243,11 +245,11 @@ impl World {
 
     /// Whether a replica may lose its data. The others must have a quorum, and no change of the
     /// members may be in progress.
-    pub(crate) fn may_lose(&self, id: u64) -> bool {
+    pub(crate) fn may_lose(&self, id: ReplicaId) -> bool {
         let members = self.ledger.members();
-        self.operator.job.is_none()
-            && !members.is_joint()
-            && self.has_quorum_without(&members, &members.roles.voters, Some(id))
+        let voters: Vec<_> = members.voters().collect();
+        self.operator.job.is_none() && !members.is_joint()
+            && self.has_quorum_without(&members, &voters, Some(id))
     }
 
     fn start_change(&mut self, change: Change) {
@@ -278,7 +280,7 @@ impl World {
 
     fn call(&mut self, request: Request) {
         let id = self.operator.requests;
-        let to = Node::Replica(self.rng.between(1, self.replicas()));
+        let to = Node::Replica(self.rng.replica(self.replicas()));
         let path = vec![Node::Operator];
         let call = Packet::Call(Call { id, path, request });
         self.send_now(Node::Operator, to, call);
@@ -328,7 +330,7 @@ impl World {
         let members = self.ledger.members();
         let known = &members.membership;
         for (id, member) in known.iter() {
-            let disk_id = self.machines[id as usize - 1].disk_id;
+            let disk_id = self.machines[machine_index(id)].disk_id;
             if member.disk_id != disk_id {
                 return Err(format!(
                     "member {id} lost its disk and was not removed: {known:?}"
@@ -342,7 +344,7 @@ impl World {
         {
             // A replica that waits to join serves nothing, and may continue to wait. So may a
             // removed replica that knows no running replica.
-            let is_there = |id: &u64| self.machines[*id as usize - 1].host.is_some();
+            let is_there = |id: &ReplicaId| self.machines[machine_index(*id)].host.is_some();
             let waits = |host: &Host| !host.others().iter().any(is_there);
             let waits = machine.host.as_ref().is_some_and(waits);
             if !waits && !known.has(machine.id, machine.disk_id) {
@@ -382,7 +384,7 @@ fn is_applied(change: &Change, members: &Arc<Members>) -> bool {
     let known = &members.membership;
     match change {
         Change::Add { id, member } => known.has(*id, member.disk_id),
-        Change::Promote { id, .. } => members.roles.voters.contains(id),
+        Change::Promote { id, .. } => members.is_voter(*id),
         Change::Remove { id, .. } => known.get(*id).is_none(),
         Change::RemoveDisk { id, disk_id } => !known.has(*id, *disk_id),
     }

@@ -1,6 +1,7 @@
 //! The nodes of a run, and the messages between them.
 
 use bytes::Bytes;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::LoadResponse;
 use trimtab_proto::v1::{WatchRequest, WatchResponse};
 use trimtab_registry::command::MoveRollout;
@@ -16,7 +17,7 @@ use trimtab_server::raft::removal::RemovalNotice;
 /// A node on the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Node {
-    Replica(u64),
+    Replica(ReplicaId),
     Instance(usize),
     Script(usize),
     Caller(usize),
@@ -68,11 +69,11 @@ pub(crate) enum Request {
     /// A linearizable read.
     Read(Vec<ServiceName>),
     Renew {
-        via: u64,
+        via: ReplicaId,
         key: LeaseKey,
     },
     Broken {
-        via: u64,
+        via: ReplicaId,
         key: LeaseKey,
     },
     /// Asks whether the callers of all replicas have confirmed this revision.
@@ -92,11 +93,11 @@ pub(crate) enum Request {
         until: u64,
     },
     /// A transfer of leadership to this replica.
-    Transfer(u64),
+    Transfer(ReplicaId),
     /// Asks whether the replica with this data directory was removed.
     WasRemoved(u64),
     /// Asks whether this replica is a voter.
-    IsVoter(u64),
+    IsVoter(ReplicaId),
 }
 
 #[derive(Debug, Clone)]
@@ -126,7 +127,7 @@ pub(crate) enum Reply {
     Acks(Tally),
     Observed(Observed),
     /// The totals of this replica.
-    Totals(u64, LoadResponse),
+    Totals(ReplicaId, LoadResponse),
     /// The members were changed at this index. `None`: they were already as requested.
     Changed(Option<u64>),
     /// The leader refused the change of the members. Nothing was done.
@@ -134,7 +135,7 @@ pub(crate) enum Reply {
     /// What the replica knows about the removal of the sender, if there was one.
     Removed(Option<RemovalNotice>),
     /// Whether this replica is a voter.
-    Voter(u64, bool),
+    Voter(ReplicaId, bool),
 }
 
 /// The result of a linearizable read for one service.
@@ -159,10 +160,10 @@ pub(crate) struct Confirmed {
 /// The confirmations that one replica has received from its callers.
 #[derive(Debug, Clone)]
 pub(crate) struct Observed {
-    pub(crate) from: u64,
+    pub(crate) from: ReplicaId,
     pub(crate) confirmed: Vec<Confirmed>,
     /// The members that the replica knows.
-    pub(crate) members: Vec<u64>,
+    pub(crate) members: Vec<ReplicaId>,
 }
 
 /// The answer to [`Request::Acks`].
@@ -171,7 +172,7 @@ pub(crate) struct Tally {
     /// When the replica began to ask the others.
     pub(crate) since: u64,
     /// The members that the replica knew, with the ids of their data directories.
-    pub(crate) members: Vec<(u64, u64)>,
+    pub(crate) members: Vec<(ReplicaId, u64)>,
     /// Whether every caller has confirmed the revision, and every replica has answered.
     pub(crate) is_complete: bool,
 }
@@ -185,7 +186,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn call(&mut self, me: Node, to: u64, id: u64, request: Request) {
+    pub(crate) fn call(&mut self, me: Node, to: ReplicaId, id: u64, request: Request) {
         let path = vec![me];
         let call = Call { id, path, request };
         self.sends.push((Node::Replica(to), Packet::Call(call)));

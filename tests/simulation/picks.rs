@@ -8,6 +8,7 @@ use trimtab_proto::v1::{View, WatchResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_tests::simulated_caller::Picked;
 
+use crate::machines::machine_index;
 use crate::expected::{Expected, Member, ServingGroup, expect};
 use crate::lost_registry;
 use crate::planted::PlantedBug;
@@ -273,7 +274,7 @@ impl World {
         revision: u64,
     ) -> Result<(), String> {
         let at = &self.streams[stream as usize];
-        let machine = &self.machines[at.replica as usize - 1];
+        let machine = &self.machines[machine_index(at.replica)];
         let floor = machine.newest_at_start.get(service).copied().unwrap_or(0);
         if machine.life == at.replica_generation && revision < floor {
             return Err(format!(

@@ -1,6 +1,7 @@
 //! All randomness of a run: one generator with one seed. It gives the same numbers on every
 //! machine.
 
+use trimtab_registry::replica::ReplicaId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, RngExt as _, SeedableRng as _};
 
@@ -26,6 +27,11 @@ impl SimRng {
     /// An index below `count`, which is not 0.
     pub(crate) fn index(&mut self, count: usize) -> usize {
         self.between(0, count as u64 - 1) as usize
+    }
+
+    /// One of the replicas 1 to `count`.
+    pub(crate) fn replica(&mut self, count: u64) -> ReplicaId {
+        ReplicaId(self.between(1, count))
     }
 
     /// Any number.

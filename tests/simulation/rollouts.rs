@@ -6,6 +6,7 @@ mod requests;
 
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
@@ -16,6 +17,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::Move;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::callers::reports::totals::Subject;
 
 pub(crate) use self::checks::RolloutLedger;
@@ -140,7 +142,7 @@ impl World {
 
     /// Lets a replica propose the move that it has decided. A task of its own does that in
     /// production, so it can be late. Sometimes another replica leads by then.
-    pub(crate) fn move_decided(&mut self, replica: u64, decided: DecidedMove) {
+    pub(crate) fn move_decided(&mut self, replica: ReplicaId, decided: DecidedMove) {
         let DecidedMove {
             term,
             seen,
@@ -154,14 +156,14 @@ impl World {
         // An incident causes many checkpoints. No leader would last until its step back.
         let is_spared = self.ledger.rollouts.has_incidents && command.to == Move::Stay;
         if !self.healed && !is_spared && self.rng.per_mille(300) {
-            let successor = replica % self.replicas() + 1;
+            let successor = ReplicaId(replica.0 % self.replicas() + 1);
             self.send_to_self(replica, 0, Request::Transfer(successor));
             delay = self.rng.between(1, 300);
         }
         self.send_to_self(replica, delay, Request::Move(command));
     }
 
-    fn send_to_self(&mut self, replica: u64, delay: u64, request: Request) {
+    fn send_to_self(&mut self, replica: ReplicaId, delay: u64, request: Request) {
         let (from, to) = (Node::Replica(replica), Node::Replica(replica));
         let packet = fire_and_forget(request);
         self.at(self.now + delay, Event::Arrive { from, to, packet });
@@ -200,14 +202,14 @@ pub(crate) fn baseline() -> History {
         });
         let (mut poll, services) = (Poll::default(), services.into());
         poll.add(
-            1,
+            ReplicaId(1),
             Some(LoadResponse {
                 process_id: 1,
                 services,
                 ..LoadResponse::default()
             }),
         );
-        history.add(at_ms, &poll);
+        history.add(Timestamp::from_millis(at_ms), &poll);
     }
     history
 }

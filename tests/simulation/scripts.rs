@@ -1,5 +1,7 @@
 //! Deploy scripts: they read and shift routes, roll back, tear down, and record the answers.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Rollback, RollbackTarget, ServiceShift, Shift,
@@ -13,6 +15,7 @@ use trimtab_registry::rejection::{Rejection, RejectionKind};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{Route, Weights};
 use trimtab_registry::text::{Author, Reason, RequestId};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::raft::entry::encode_command;
 
 use crate::history::{ObservedRoute, Operation, RouteRequest, RouteResponse};
@@ -137,7 +140,7 @@ impl Script {
             services: ack_wait.services.clone(),
             revision: ack_wait.revision,
         };
-        let to = rng.between(1, self.replicas);
+        let to = rng.replica(self.replicas);
         out.call(Node::Script(self.number), to, self.requests, request);
     }
 
@@ -240,7 +243,7 @@ impl Script {
         self.requests += 1;
         waiting.call = self.requests;
         waiting.deadline = now + TIMEOUT;
-        let to = rng.between(1, self.replicas);
+        let to = rng.replica(self.replicas);
         let request = waiting.request.clone();
         out.call(Node::Script(self.number), to, self.requests, request);
     }
@@ -295,7 +298,7 @@ impl Script {
         Change {
             author: Author::default(),
             reason: Reason::default(),
-            at_ms: now,
+            at: Timestamp::from_millis(now),
             request_id: RequestId::parse(&id).expect("short"),
             force: rng.per_mille(700),
             retry: rng.per_mille(600),
@@ -417,7 +420,7 @@ impl Script {
             service: read.service.clone(),
             group,
             predecessors: false,
-            end_streams_after_ms: 0,
+            end_streams_after: Duration::ZERO,
             expected: None,
             change,
         };

@@ -1,7 +1,9 @@
 //! Watch streams on the network. Messages arrive in order and sometimes late, or the stream breaks.
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::watch_request::Kind;
 
+use crate::machines::machine_index;
 use crate::packet::{Node, StreamMessage};
 use crate::world::{Event, SERVICES, World};
 
@@ -18,7 +20,7 @@ pub(crate) struct Stream {
     pub(crate) caller: usize,
     /// The number of the caller's process.
     pub(crate) caller_generation: u64,
-    pub(crate) replica: u64,
+    pub(crate) replica: ReplicaId,
     pub(crate) replica_generation: u64,
     pub(crate) opened: u64,
     /// When the replica received the subscription to each service.
@@ -32,13 +34,13 @@ pub(crate) struct Stream {
 
 impl World {
     /// A caller connects to a replica.
-    pub(crate) fn open_stream(&mut self, caller: usize, replica: u64) -> u64 {
+    pub(crate) fn open_stream(&mut self, caller: usize, replica: ReplicaId) -> u64 {
         let stream = self.streams.len() as u64;
         self.streams.push(Stream {
             caller,
             caller_generation: self.callers[caller].life,
             replica,
-            replica_generation: self.machines[replica as usize - 1].life,
+            replica_generation: self.machines[machine_index(replica)].life,
             opened: self.now,
             served_since: [None; SERVICES.len()],
             ended: None,
@@ -127,7 +129,7 @@ impl World {
     }
 
     /// The streams of a replica that are not broken.
-    pub(crate) fn streams_of(&self, replica: u64) -> Vec<u64> {
+    pub(crate) fn streams_of(&self, replica: ReplicaId) -> Vec<u64> {
         let all = self.callers.iter().filter_map(|caller| caller.stream);
         all.filter(|stream| {
             let at = &self.streams[*stream as usize];
@@ -146,7 +148,7 @@ impl World {
     pub(crate) fn ping(&mut self, stream: u64) {
         let at = &self.streams[stream as usize];
         let (caller, replica) = (Node::Caller(at.caller), Node::Replica(at.replica));
-        let is_stuck = self.machines[at.replica as usize - 1].paused_until > self.now;
+        let is_stuck = self.machines[machine_index(at.replica)].paused_until > self.now;
         let is_partitioned = self
             .network
             .partitioned_until(self.now, caller, replica)
@@ -173,7 +175,7 @@ impl World {
             return self.on_stream_message(caller, life, stream, flow);
         }
         let replica = at.replica;
-        let machine = &self.machines[replica as usize - 1];
+        let machine = &self.machines[machine_index(replica)];
         if machine.life != at.replica_generation || machine.host.is_none() {
             // No process there knows the stream.
             self.on_peer_exit(stream, true);

@@ -3,6 +3,7 @@
 use trimtab_registry::name::ServiceName;
 use trimtab_server::callers::connected::RECONNECT_GRACE;
 
+use crate::machines::machine_index;
 use crate::lost_registry::own;
 use crate::packet::{Reply, Response, Tally};
 use crate::world::{SERVICES, World};
@@ -42,7 +43,7 @@ impl World {
     /// a moment ago. docs/internals/guarantees.md says which callers `--wait` can miss.
     fn counts(&self, stream: u64, tally: &Tally) -> bool {
         let at = &self.streams[stream as usize];
-        let machine = &self.machines[at.replica as usize - 1];
+        let machine = &self.machines[machine_index(at.replica)];
         let lives = machine.life == at.replica_generation;
         let was_served = |ended| lives && self.now < ended + RECONNECT_GRACE.as_millis() as u64;
         let is_served = (machine.host.as_ref())

@@ -17,8 +17,8 @@ impl Trace {
     pub(crate) fn record(&mut self, now: u64, event: &Event) {
         self.add(now);
         match event {
-            Event::Tick { replica, life } => self.all(&[1, *replica, *life]),
-            Event::CheckLeases { replica, life } => self.all(&[2, *replica, *life]),
+            Event::Tick { replica, life } => self.all(&[1, replica.0, *life]),
+            Event::CheckLeases { replica, life } => self.all(&[2, replica.0, *life]),
             Event::Arrive { from, to, packet } => {
                 self.all(&[3, number_of(*from), number_of(*to)]);
                 match packet {
@@ -28,12 +28,12 @@ impl Trace {
                 }
             }
             Event::SnapshotFinished { from, to, arrived } => {
-                self.all(&[6, *from, *to, u64::from(*arrived)]);
+                self.all(&[6, from.0, to.0, u64::from(*arrived)]);
             }
-            Event::Unreachable { from, to } => self.all(&[7, *from, *to]),
-            Event::Resume { replica } => self.all(&[8, *replica]),
-            Event::Restart { replica } => self.all(&[9, *replica]),
-            Event::Repaired { replica } => self.all(&[10, *replica]),
+            Event::Unreachable { from, to } => self.all(&[7, from.0, to.0]),
+            Event::Resume { replica } => self.all(&[8, replica.0]),
+            Event::Restart { replica } => self.all(&[9, replica.0]),
+            Event::Repaired { replica } => self.all(&[10, replica.0]),
             Event::StreamMessage { stream, up, flow } => {
                 let kind = match flow.as_ref() {
                     StreamMessage::Opened => 0,
@@ -48,7 +48,7 @@ impl Trace {
             Event::Actor(node) => self.all(&[14, number_of(*node)]),
             Event::Fault => self.add(15),
             Event::Operator => self.add(16),
-            Event::Gone { from, to } => self.all(&[17, *from, *to]),
+            Event::Gone { from, to } => self.all(&[17, from.0, to.0]),
             Event::Roll => self.add(18),
             Event::ReportRequests => self.add(19),
             Event::RequestRollout => self.add(20),
@@ -69,7 +69,7 @@ impl Trace {
 
 fn number_of(node: Node) -> u64 {
     match node {
-        Node::Replica(id) => id,
+        Node::Replica(id) => id.0,
         Node::Instance(number) => 100 + number as u64,
         Node::Script(number) => 1_000 + number as u64,
         Node::Caller(number) => 2_000 + number as u64,

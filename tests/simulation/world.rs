@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::ServiceName;
 use trimtab_server::instances::lease::LeaseSettings;
 use trimtab_server::raft::membership::Member;
 
+use crate::machines::machine_index;
 use crate::callers::{Caller, CallerAction};
 use crate::counts::Counts;
 use crate::faults::{BLOCKED_DISKS, CRASHES, LOST_DISKS, MEMBERS, PAUSES, ROLLING, SLOW_DISKS};
@@ -47,11 +49,11 @@ const ROLLOUTS_EVERY: u64 = 4;
 #[derive(Debug)]
 pub(crate) enum Event {
     Tick {
-        replica: u64,
+        replica: ReplicaId,
         life: u64,
     },
     CheckLeases {
-        replica: u64,
+        replica: ReplicaId,
         life: u64,
     },
     Arrive {
@@ -60,27 +62,27 @@ pub(crate) enum Event {
         packet: Packet,
     },
     SnapshotFinished {
-        from: u64,
-        to: u64,
+        from: ReplicaId,
+        to: ReplicaId,
         arrived: bool,
     },
     Unreachable {
-        from: u64,
-        to: u64,
+        from: ReplicaId,
+        to: ReplicaId,
     },
     /// A replica is told, correctly or not, that the process of another one has ended.
     Gone {
-        from: u64,
-        to: u64,
+        from: ReplicaId,
+        to: ReplicaId,
     },
     Resume {
-        replica: u64,
+        replica: ReplicaId,
     },
     Restart {
-        replica: u64,
+        replica: ReplicaId,
     },
     Repaired {
-        replica: u64,
+        replica: ReplicaId,
     },
     /// A message on a watch stream, up to the replica or down to the caller.
     StreamMessage {
@@ -126,7 +128,7 @@ pub(crate) struct World {
     /// Whether there are no failures: not yet, or not any more.
     pub(crate) healed: bool,
     /// The replica on whose disk a bit was changed.
-    pub(crate) flipped: Option<u64>,
+    pub(crate) flipped: Option<ReplicaId>,
     pub(crate) operator: Operator,
     pub(crate) rolling: Rolling,
     /// Whether rollouts change the routes, instead of scripts and rolling updates. The model of the
@@ -158,8 +160,8 @@ impl World {
             address: format!("127.0.0.{id}:1"),
             disk_id: 10 + id,
         };
-        let initial_members: BTreeMap<u64, Member> =
-            (1..=replicas).map(|id| (id, member(id))).collect();
+        let initial_members: BTreeMap<ReplicaId, Member> =
+            (1..=replicas).map(|id| (ReplicaId(id), member(id))).collect();
         let setup = Setup {
             seed,
             initial_members,
@@ -190,7 +192,7 @@ impl World {
         // The longest pause of scripts between two requests, in milliseconds.
         let rest = [0, 0, 1_500, 5_000][rng.index(4)];
         let services = SERVICES.map(|name| ServiceName::parse(name).expect("a name"));
-        let machines = (1..=replicas).map(|id| ReplicaMachine::new(id, &mut rng));
+        let machines = (1..=replicas).map(|id| ReplicaMachine::new(ReplicaId(id), &mut rng));
         let mut world = Self {
             now: 0,
             moment: 0,
@@ -265,7 +267,7 @@ impl World {
             }
             self.ledger.former = Some(former);
         }
-        for replica in 1..=replicas {
+        for replica in (1..=replicas).map(ReplicaId) {
             self.at(0, Event::Restart { replica });
         }
     }
@@ -284,6 +286,10 @@ impl World {
 
     pub(crate) fn replicas(&self) -> u64 {
         self.machines.len() as u64
+    }
+
+    pub(crate) fn replica_ids(&self) -> impl Iterator<Item = ReplicaId> + use<> {
+        (1..=self.replicas()).map(ReplicaId)
     }
 
     pub(crate) fn mass_expiry_hold(&self) -> u64 {
@@ -346,7 +352,7 @@ impl World {
 
     /// Drops the packets that are on their way to a replica. A connection ends with its process, so
     /// a new process gets nothing that was sent before its start.
-    pub(crate) fn drop_packets_to(&mut self, replica: u64) {
+    pub(crate) fn drop_packets_to(&mut self, replica: ReplicaId) {
         let node = Node::Replica(replica);
         self.event_queue
             .retain(|_, event| !matches!(event, Event::Arrive { to, .. } if *to == node));
@@ -395,7 +401,7 @@ impl World {
             Event::Resume { replica } => self.resume(replica),
             Event::Restart { replica } => self.restart(replica),
             Event::Repaired { replica } => {
-                let machine = &self.machines[replica as usize - 1];
+                let machine = &self.machines[machine_index(replica)];
                 if machine.bad_until <= self.now {
                     machine.disk.heal();
                 }
@@ -438,7 +444,7 @@ impl World {
             } => self.streams[*stream as usize].replica,
             _ => return None,
         };
-        let place = replica as usize - 1;
+        let place = machine_index(replica);
         let machine = &self.machines[place];
         // An event that arrives at the moment of the resume comes after those that wait.
         (machine.paused_until > self.now || !machine.inbox.is_empty()).then_some(place)
@@ -466,7 +472,7 @@ impl World {
 
     /// The current leader: the one with the latest term, if several replicas believe that they
     /// lead.
-    pub(crate) fn current_leader(&self) -> Option<u64> {
+    pub(crate) fn current_leader(&self) -> Option<ReplicaId> {
         let hosts = self
             .machines
             .iter()
@@ -535,8 +541,8 @@ impl World {
     }
 
     /// The answer of a machine on which no process runs, and its receiver.
-    fn connection_refused(&self, replica: u64, packet: &Packet) -> Option<(Node, Packet)> {
-        let is_off = self.machines[replica as usize - 1].host.is_none();
+    fn connection_refused(&self, replica: ReplicaId, packet: &Packet) -> Option<(Node, Packet)> {
+        let is_off = self.machines[machine_index(replica)].host.is_none();
         match packet {
             Packet::Call(Call { id, path, .. }) if is_off => match path[..] {
                 [sender @ (Node::Instance(_) | Node::Operator)] => {

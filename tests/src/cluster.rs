@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::AdminClient;
 use trimtab_client::registry::Replicas;
 use trimtab_proto::v1::cluster_client::ClusterClient;
@@ -74,7 +75,7 @@ impl Cluster {
             let mut config = cluster.config(id);
             if config.members.len() == 1 {
                 // With port 0, the replica does not wait for members of an earlier cluster.
-                config.members.insert(id, "127.0.0.1:0".to_owned());
+                config.members.insert(ReplicaId(id), "127.0.0.1:0".to_owned());
             }
             async move { (id, Node::start(config).await.expect("the replica starts")) }
         });
@@ -92,7 +93,7 @@ impl Cluster {
         }
         let addresses = self.harness.addresses.iter();
         Config {
-            members: addresses.map(|(id, at)| (*id, at.to_string())).collect(),
+            members: addresses.map(|(id, at)| (ReplicaId(*id), at.to_string())).collect(),
             ..harness::config(arguments)
         }
     }
@@ -168,7 +169,7 @@ impl Cluster {
     /// The configuration of a replica that joins the cluster.
     pub fn join_config(&self, id: u64) -> Config {
         let mut config = self.config(id);
-        config.members.retain(|member, _| *member == id);
+        config.members.retain(|member, _| *member == ReplicaId(id));
         let others = self.running.keys();
         config.join = others
             .map(|id| self.harness.addresses[id].to_string())

@@ -1,9 +1,9 @@
 //! Waits for a condition, with a time limit. Tests use these functions instead of a fixed sleep.
 
 use std::fmt::Debug;
-use std::timeout::Duration;
+use std::time::Duration;
 
-use tokio::timeout::{Instant, sleep};
+use tokio::time::{Instant, sleep};
 
 /// The time limit for a condition, long enough for a busy machine. Only a test that fails waits
 /// this long.
@@ -53,12 +53,12 @@ pub fn wait_until<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
 
 /// Calls `poll` until it returns a value, or until `timeout` has passed.
 pub fn wait_at_most<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = std::timeout::Instant::now() + timeout;
+    let deadline = std::time::Instant::now() + timeout;
     loop {
         if let Some(response) = poll() {
             return Some(response);
         }
-        if std::timeout::Instant::now() >= deadline {
+        if std::time::Instant::now() >= deadline {
             return None;
         }
         std::thread::sleep(POLL_INTERVAL);

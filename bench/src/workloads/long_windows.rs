@@ -15,6 +15,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::revision::Position;
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::Trial;
 use super::pick::thread_cpu;
@@ -62,26 +63,26 @@ fn measure(services: usize) -> Setup<Duration> {
     let mut recent_history = RecentHistory::default();
     let mut added = Duration::ZERO;
     for period in 1..=FILLING_PERIODS + MEASURED_PERIODS {
-        let now_ms = period * PERIOD_MS;
+        let now = Timestamp::from_millis(period * PERIOD_MS);
         let started = thread_cpu();
-        recent_history.expire(now_ms);
+        recent_history.expire(now);
         for service in registry.services() {
             recent_history.add(
                 service.name().as_str(),
-                now_ms - PERIOD_MS..now_ms,
+                now.saturating_sub(Duration::from_millis(PERIOD_MS))..now,
                 &requests,
             );
         }
-        recent_history.track_switches(&registry, now_ms);
+        recent_history.track_switches(&registry, now);
         if period <= FILLING_PERIODS {
             continue;
         }
 
-        evaluate(&registry, &requests, Some(&recent_history), now_ms);
+        evaluate(&registry, &requests, Some(&recent_history), now);
         let with = thread_cpu().saturating_sub(started);
 
         let started = thread_cpu();
-        evaluate(&registry, &requests, None, now_ms);
+        evaluate(&registry, &requests, None, now);
         let without = thread_cpu().saturating_sub(started);
         added += with.saturating_sub(without);
     }
@@ -92,12 +93,12 @@ fn evaluate(
     registry: &Registry,
     recent: &ServiceLoad,
     recent_history: Option<&RecentHistory>,
-    now_ms: u64,
+    now: Timestamp,
 ) {
     for service in registry.services() {
         let Some(view) = service.view() else { continue };
         let long = recent_history.map_or_else(LongWindows::default, |requests| {
-            requests.windows(service, now_ms)
+            requests.windows(service, now)
         });
         let evidence = Evidence {
             view: &view,
@@ -164,7 +165,7 @@ fn add_service(registry: &mut Registry, service: &ServiceName) -> Setup<()> {
                 service: service.clone(),
                 instance,
                 ttl: Default::default(),
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
                 known_route: None,
                 started: None,
             };

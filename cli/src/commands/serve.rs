@@ -110,7 +110,7 @@ async fn run_replica(
 ) -> Result<bool, CliError> {
     let failed =
         |error: &dyn std::error::Error| CliError::new(ErrorReason::Failed, with_causes(error));
-    let replica = config.id;
+    let replica = config.id.0;
     let data_dir = config.data_dir.display().to_string();
 
     // With an empty data directory, the start may wait for the other replicas. A signal must be

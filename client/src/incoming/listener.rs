@@ -336,7 +336,7 @@ mod tests {
         listener.accept().await.unwrap_err();
         let mut incoming = Incoming::new(listener, None);
 
-        tokio::time::backoff();
+        tokio::time::pause();
         let started = Instant::now();
         timeout(ACCEPT_BACKOFF * 3, incoming.next())
             .await
@@ -359,7 +359,7 @@ mod tests {
         let credentials = Credentials::load(&path, GRACE_MAX).unwrap();
         let tls = ServerTls {
             credentials: credentials.clone(),
-            allow_plain_text: Arc::default(),
+            allow_plaintext: Arc::default(),
             allow: None,
         };
 
@@ -375,7 +375,7 @@ mod tests {
 
         // There's only time for one round of ordinary evictions. Small steps keep the clock from
         // running ahead of the sockets.
-        tokio::time::backoff();
+        tokio::time::pause();
         let (started, step) = (Instant::now(), Duration::from_millis(10));
         while started.elapsed() < EVICT_AFTER * 3 / 2 {
             timeout(step, incoming.next()).await.unwrap_err();
@@ -449,7 +449,7 @@ mod tests {
         while catalog_credentials.current().ca_count() == 2 {
             sleep(Duration::from_millis(20)).await;
         }
-        tokio::time::backoff();
+        tokio::time::pause();
         let read = timeout(Duration::from_secs(61), instance.read_u8()).await;
         let rejected = read.unwrap().unwrap_err();
         assert_eq!(rejected.kind(), io::ErrorKind::ConnectionAborted);

@@ -12,9 +12,10 @@ use trimtab_registry::history::{ChangeKind, RouteChange};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::route::shares;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 /// A change is recent if it was made at most this long before an alarm began, or later.
-const RECENT_MS: u64 = 600_000;
+const RECENT: Duration = Duration::from_secs(600);
 
 /// A dependency explains failures only if it can account for one in so many of them.
 const ERROR_RATIO_MAX: u64 = 2;
@@ -33,7 +34,7 @@ pub type AlarmsByService = BTreeMap<ServiceName, AlarmSummary>;
 #[derive(Clone, Copy, Debug)]
 pub struct AlarmSummary {
     /// The start of the service's first such alarm, by the wall clock.
-    pub since_ms: u64,
+    pub since: Timestamp,
     /// The failed requests of the service in the last 10 seconds.
     pub errors: u64,
     /// Whether the service fails for a reason that no dependency explains: one of its releases is
@@ -149,13 +150,13 @@ impl fmt::Display for LikelyCause {
 // === impl RecentChange ===
 
 impl RecentChange {
-    /// The newest change of a service since 10 minutes before `since_ms`. It is a fact for the
+    /// The newest change of a service since 10 minutes before `since`. It is a fact for the
     /// operator, and no proof of a cause. Both times are from the wall clock.
     pub fn newest(
         registry: &Registry,
         service: &ServiceName,
-        since_ms: u64,
-        now_ms: u64,
+        since: Timestamp,
+        now: Timestamp,
     ) -> Option<Self> {
         let service = registry.service(service)?;
         let updates = service
@@ -165,10 +166,10 @@ impl RecentChange {
             .chain(service.last_weight_change())
             .max_by_key(|change| change.revision)?;
 
-        let is_recent = change.at_ms.saturating_add(RECENT_MS) >= since_ms;
+        let is_recent = change.at.saturating_add(RECENT) >= since;
         is_recent.then(|| Self {
             change: Arc::clone(change),
-            age: Duration::from_millis(now_ms.saturating_sub(change.at_ms)),
+            age: now.saturating_duration_since(change.at),
         })
     }
 }

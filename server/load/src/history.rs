@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use trimtab_proto::screens::v1alpha1::{GroupRequests, LoadHistory, LoadPeriod};
 use trimtab_registry::name::GroupName;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::load::{Load, TargetGroup};
 use crate::poll::{Cursor, Poll};
@@ -24,8 +25,8 @@ const ROWS_MAX: u32 = 1_000_000;
 /// The periods of the last hour.
 #[derive(Debug, Default)]
 pub struct History {
-    /// The wall clock at the last poll, in milliseconds.
-    polled_ms: Option<u64>,
+    /// The wall clock at the last poll.
+    polled: Option<Timestamp>,
     cursor: Cursor,
     /// The groups of the last poll. The rows share their names.
     groups: BTreeSet<Arc<Group>>,
@@ -43,8 +44,8 @@ struct Group {
 
 #[derive(Debug)]
 struct Period {
-    start_ms: u64,
-    end_ms: u64,
+    start: Timestamp,
+    end: Timestamp,
     is_partial: bool,
     /// One row for each group with calls, sorted by group.
     rows: Box<[Row]>,
@@ -73,8 +74,8 @@ impl History {
         PERIOD_MIN.max(RETENTION * groups / ROWS_MAX)
     }
 
-    /// Adds a poll of all groups. `now_ms` is the wall clock.
-    pub fn add(&mut self, now_ms: u64, poll: &Poll) {
+    /// Adds a poll of all groups. `now` is the wall clock.
+    pub fn add(&mut self, now: Timestamp, poll: &Poll) {
         let services: BTreeSet<&str> = poll.services().collect();
         let period = self
             .cursor
@@ -83,10 +84,10 @@ impl History {
 
         let earlier_groups = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
-        self.recent_history.expire(now_ms);
+        self.recent_history.expire(now);
         for (service, requests) in services.into_iter().zip(&period.services) {
-            let start_ms = self.polled_ms.unwrap_or(now_ms);
-            self.recent_history.add(service, start_ms..now_ms, requests);
+            let start = self.polled.unwrap_or(now);
+            self.recent_history.add(service, start..now, requests);
 
             let target_groups: BTreeSet<&TargetGroup> = requests
                 .groups
@@ -120,37 +121,37 @@ impl History {
         }
 
         // Periods of the future are dropped too, because the wall clock can be set back.
-        let retained_ms = now_ms.saturating_sub(RETENTION.as_secs() * 1_000)..now_ms;
+        let retained = now.saturating_sub(RETENTION)..now;
         self.periods
-            .retain(|period| retained_ms.contains(&period.end_ms));
+            .retain(|period| retained.contains(&period.end));
 
-        if let Some(start_ms) = self.polled_ms.replace(now_ms)
-            && start_ms < now_ms
+        if let Some(start) = self.polled.replace(now)
+            && start < now
         {
             self.periods.push_back(Period {
-                start_ms,
-                end_ms: now_ms,
+                start,
+                end: now,
                 is_partial: period.is_partial,
                 rows: rows.into(),
             });
         }
     }
 
-    /// The calls to some groups of a service in each minute before `until_ms`, the newest first.
+    /// The calls to some groups of a service in each minute before `until`, the newest first.
     /// They include the calls that found no instance. Minutes without calls are left out, and so
     /// is the time before the first call.
-    pub fn minutes(&self, service: &str, groups: &[GroupName], until_ms: u64) -> Vec<Summary> {
+    pub fn minutes(&self, service: &str, groups: &[GroupName], until: Timestamp) -> Vec<Summary> {
         let mut minutes: BTreeMap<u64, Summary> = BTreeMap::new();
         let periods = self
             .periods
             .iter()
             .skip_while(|period| period.rows_for(service).next().is_none())
-            .take_while(|period| period.end_ms <= until_ms);
+            .take_while(|period| period.end <= until);
         for period in periods {
             let minute = minutes
-                .entry((until_ms - period.end_ms) / 60_000)
+                .entry(until.saturating_duration_since(period.end).as_secs() / 60)
                 .or_default();
-            minute.seconds += (period.end_ms - period.start_ms) as f64 / 1e3;
+            minute.seconds += period.length().as_millis() as f64 / 1e3;
 
             let is_selected =
                 |row: &&Row| row.group.target.iter().all(|group| groups.contains(group));
@@ -173,17 +174,17 @@ impl History {
             .collect()
     }
 
-    /// The periods of a service that end after `after_ms`.
-    pub fn for_service(&self, service: &str, after_ms: u64) -> LoadHistory {
-        let timestamp = |ms| (UNIX_EPOCH + Duration::from_millis(ms)).into();
+    /// The periods of a service that end after `after`.
+    pub fn for_service(&self, service: &str, after: Timestamp) -> LoadHistory {
+        let timestamp = |at: Timestamp| SystemTime::from(at).into();
         let first = self
             .periods
-            .partition_point(|period| period.end_ms <= after_ms);
+            .partition_point(|period| period.end <= after);
         let periods = self.periods.range(first..).filter_map(|period| {
             let groups: Vec<GroupRequests> = period.rows_for(service).map(Row::message).collect();
-            let length = Duration::from_millis(period.end_ms - period.start_ms);
+            let length = period.length();
             (!groups.is_empty() || period.is_partial).then(|| LoadPeriod {
-                at: Some(timestamp(period.end_ms)),
+                at: Some(timestamp(period.end)),
                 length: length.try_into().ok(),
                 partial: period.is_partial,
                 groups,
@@ -194,13 +195,17 @@ impl History {
         let newest = self.periods.back();
         LoadHistory {
             periods: periods.collect(),
-            since: oldest.map(|period| timestamp(period.start_ms)),
-            until: newest.map(|period| timestamp(period.end_ms)),
+            since: oldest.map(|period| timestamp(period.start)),
+            until: newest.map(|period| timestamp(period.end)),
         }
     }
 }
 
 impl Period {
+    fn length(&self) -> Duration {
+        self.end.saturating_duration_since(self.start)
+    }
+
     fn rows_for(&self, service: &str) -> impl Iterator<Item = &Row> {
         let start = self
             .rows
@@ -256,6 +261,7 @@ impl Row {
 
 #[cfg(test)]
 mod tests {
+    use trimtab_registry::replica::ReplicaId;
     use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 
     use super::*;
@@ -287,7 +293,7 @@ mod tests {
         let mut poll = Poll::default();
         (1..)
             .zip(responses)
-            .for_each(|(replica, response)| poll.add(replica, response));
+            .for_each(|(replica, response)| poll.add(ReplicaId(replica), response));
         poll
     }
 
@@ -303,32 +309,32 @@ mod tests {
             (response(7, 1, 1_040), response(9, 1, 507)),
         ];
         for (second, (own, other)) in (1..).zip(polls) {
-            history.add(second * 1_000, &poll([own, other]));
+            history.add(Timestamp::from_secs(second), &poll([own, other]));
         }
-        let requests = |after_ms| -> Vec<(u32, bool)> {
-            let periods = history.for_service("s0", after_ms).periods.into_iter();
+        let requests = |after| -> Vec<(u32, bool)> {
+            let periods = history.for_service("s0", after).periods.into_iter();
             periods
                 .map(|period| (period.groups[0].requests, period.partial))
                 .collect()
         };
         assert_eq!(
-            requests(0),
+            requests(Timestamp::UNIX_EPOCH),
             [(15, false), (10, true), (10, true), (17, false)]
         );
-        assert_eq!(requests(4_000), [(17, false)]);
+        assert_eq!(requests(Timestamp::from_millis(4_000)), [(17, false)]);
     }
 
     #[test]
     fn many_groups_get_longer_periods_and_old_periods_are_dropped() {
         let mut history = History::default();
         assert_eq!(history.period(), PERIOD_MIN);
-        for now_ms in [0, 1] {
-            history.add(now_ms, &poll([response(7, 5_000, 1)]));
+        for now in [0, 1].map(Timestamp::from_millis) {
+            history.add(now, &poll([response(7, 5_000, 1)]));
         }
         assert_eq!(history.period(), Duration::from_secs(18));
         for minute in 1..=120 {
-            history.add(minute * 60_000, &poll([response(7, 1, 1 + minute)]));
+            history.add(Timestamp::from_secs(minute * 60), &poll([response(7, 1, 1 + minute)]));
         }
-        assert_eq!(history.for_service("s0", 0).periods.len(), 61);
+        assert_eq!(history.for_service("s0", Timestamp::UNIX_EPOCH).periods.len(), 61);
     }
 }

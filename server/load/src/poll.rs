@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{
     DependencyTotals, LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals,
 };
@@ -18,9 +19,9 @@ use crate::totals;
 #[derive(Debug, Default)]
 pub struct Poll {
     /// The process id of each replica. `None` if it did not answer.
-    replicas: BTreeMap<u64, Option<u64>>,
+    replicas: BTreeMap<ReplicaId, Option<u64>>,
     /// The totals by service, each with its replica.
-    services: HashMap<String, Vec<(u64, ServiceLoadTotals)>>,
+    services: HashMap<String, Vec<(ReplicaId, ServiceLoadTotals)>>,
     /// The dependencies, by the service of their callers. Each page of a poll repeats the failing
     /// ones.
     dependencies: HashMap<String, HashMap<DependencyRow, DependencyTotals>>,
@@ -29,7 +30,7 @@ pub struct Poll {
 /// Identifies the totals of one dependency among those of the calling service.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct DependencyRow {
-    replica: u64,
+    replica: ReplicaId,
     caller_group: String,
     /// The called service.
     service: String,
@@ -40,7 +41,7 @@ struct DependencyRow {
 /// at most one period.
 #[derive(Debug, Default)]
 pub struct Cursor {
-    replicas: BTreeMap<u64, Option<u64>>,
+    replicas: BTreeMap<ReplicaId, Option<u64>>,
     totals: HashMap<Row, RowTotals>,
     outgoing: HashMap<(String, DependencyRow), Requests>,
 }
@@ -48,7 +49,7 @@ pub struct Cursor {
 /// Identifies one row of the totals of a replica.
 #[derive(Debug, Eq, Hash, PartialEq)]
 struct Row {
-    replica: u64,
+    replica: ReplicaId,
     /// Whether the calls named their group.
     is_by_name: bool,
     /// The names of the service, the group, the kind of the row, the instance and the identity,
@@ -77,7 +78,7 @@ pub struct Period {
 impl Poll {
     /// Adds the answer of a replica, or that it did not answer. A poll of many services has several
     /// answers of each replica. A replica counts only if one process gave all of them.
-    pub fn add(&mut self, replica: u64, response: Option<LoadResponse>) {
+    pub fn add(&mut self, replica: ReplicaId, response: Option<LoadResponse>) {
         let process = response.as_ref().map(|response| response.process_id);
         let known = self.replicas.entry(replica).or_insert(process);
         if *known != process {
@@ -107,7 +108,7 @@ impl Poll {
     }
 
     /// The rows of a service, each with its replica and whether its calls named their group.
-    fn rows(&self, service: &str) -> impl Iterator<Item = (u64, bool, &LoadTotals)> {
+    fn rows(&self, service: &str) -> impl Iterator<Item = (ReplicaId, bool, &LoadTotals)> {
         let responses = self.services.get(service).into_iter().flatten();
         responses.flat_map(|(replica, totals)| {
             let by_weight = totals.by_weight.iter().map(|row| (*replica, false, row));
@@ -140,7 +141,7 @@ impl Poll {
     }
 
     /// The replicas that did not answer.
-    pub fn unreachable(&self) -> impl Iterator<Item = u64> {
+    pub fn unreachable(&self) -> impl Iterator<Item = ReplicaId> {
         self.replicas
             .iter()
             .filter(|(_, process)| process.is_none())
@@ -158,7 +159,7 @@ impl Poll {
     }
 
     /// Forgets the replicas that did not answer, unless they may have callers.
-    pub fn forget_idle_replicas(&mut self, may_have_callers: impl Fn(u64) -> bool) {
+    pub fn forget_idle_replicas(&mut self, may_have_callers: impl Fn(ReplicaId) -> bool) {
         self.replicas
             .retain(|replica, process| process.is_some() || may_have_callers(*replica));
     }
@@ -281,7 +282,7 @@ impl Cursor {
 
     /// Whether the same process of a replica has answered the last poll and this one. Only then can
     /// its totals be subtracted.
-    fn has_same_process(&self, poll: &Poll, replica: u64) -> bool {
+    fn has_same_process(&self, poll: &Poll, replica: ReplicaId) -> bool {
         let process = poll.replicas.get(&replica).copied().flatten();
         process.is_some() && self.replicas.get(&replica) == Some(&process)
     }

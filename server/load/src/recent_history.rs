@@ -12,6 +12,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::load::{Load, TargetGroup};
 use crate::outliers::solo::{SoloAges, SoloTracker};
@@ -19,20 +20,20 @@ use crate::rate::{FAILURES_MIN, FAULT_ALARM_THRESHOLD, Fault, Rate, misses_share
 use crate::service_load::ServiceLoad;
 
 /// The lengths of the long windows. They consist of whole slices, so they can be a little shorter.
-const WINDOWS_MS: [u64; 3] = [60_000, 180_000, RETENTION_MS];
-const RETENTION_MS: u64 = 600_000;
-const SLICE_MS: u64 = 20_000;
+const WINDOWS: [Duration; 3] = [Duration::from_secs(60), Duration::from_secs(180), RETENTION];
+const RETENTION: Duration = Duration::from_secs(600);
+const SLICE: Duration = Duration::from_secs(20);
 
 /// Callers report once a second, so calls from before a change arrive for some time after it.
-const REPORT_DELAY_MS: u64 = 2_000;
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// For how long a release that has got all calls is compared with those that it has replaced.
-const SWITCH_TRACKING_MS: u64 = 3_600_000;
+const SWITCH_TRACKING: Duration = Duration::from_secs(3_600);
 
 /// The failures on each side of a switch are known from at least so many calls. After the switch,
 /// they are also counted for at least this time.
 const AROUND_SWITCH_REQUESTS: u64 = 30;
-const AFTER_SWITCH_MS: u64 = 30_000;
+const AFTER_SWITCH: Duration = Duration::from_secs(30);
 
 /// The calls of all services.
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ pub struct RecentHistory {
 #[derive(Debug)]
 struct Switch {
     revision: Revision,
-    at_ms: u64,
+    at: Timestamp,
     group: GroupName,
     before: Option<BeforeSwitch>,
     /// The failures around the switch. `None` if this replica has not seen the first calls after
@@ -99,7 +100,7 @@ pub(crate) struct BeforeSwitch {
 
 #[derive(Debug, Default)]
 struct Slice {
-    time_ms: Range<u64>,
+    time: Range<Timestamp>,
     groups: Vec<(TargetGroup, Load)>,
     instances: BTreeMap<(GroupName, InstanceId), InstanceRequests>,
 }
@@ -116,27 +117,27 @@ struct InstanceRequests {
 // === impl RecentHistory ===
 
 impl RecentHistory {
-    /// Adds the calls of a period. Its times are those of the wall clock, in milliseconds.
-    pub fn add(&mut self, service: &str, period_ms: Range<u64>, load: &ServiceLoad) {
+    /// Adds the calls of a period.
+    pub fn add(&mut self, service: &str, period: Range<Timestamp>, load: &ServiceLoad) {
         if let Some(switch) = self.switches.get_mut(service) {
-            switch.add(period_ms.end, load);
+            switch.add(period.end, load);
         }
 
         let slices = self.slices.entry(service.to_owned()).or_default();
         let solo = self.solo.entry(service.to_owned()).or_default();
-        solo.add(period_ms.end, load, |group, id| {
+        solo.add(period.end, load, |group, id| {
             let mut instances = slices.iter().flat_map(|slice| slice.instances.keys());
             instances.any(|(other_group, other)| other_group == group && other != id)
         });
 
         match slices.back_mut() {
-            Some(last) if period_ms.end <= last.time_ms.start + SLICE_MS => {
-                last.time_ms.end = period_ms.end;
+            Some(last) if period.end <= last.time.start.saturating_add(SLICE) => {
+                last.time.end = period.end;
                 last.add(load);
             }
             _ => {
                 let mut slice = Slice {
-                    time_ms: period_ms,
+                    time: period,
                     ..Slice::default()
                 };
                 slice.add(load);
@@ -146,23 +147,23 @@ impl RecentHistory {
     }
 
     /// Drops the old slices. It also drops those of the future, because the clock can be set back.
-    pub fn expire(&mut self, now_ms: u64) {
-        let retained_ms = now_ms.saturating_sub(RETENTION_MS)..=now_ms;
+    pub fn expire(&mut self, now: Timestamp) {
+        let retained = now.saturating_sub(RETENTION)..=now;
         self.slices.retain(|_, slices| {
-            slices.retain(|slice| retained_ms.contains(&slice.time_ms.end));
+            slices.retain(|slice| retained.contains(&slice.time.end));
             !slices.is_empty()
         });
         self.solo.retain(|service, solo| {
-            solo.expire(&retained_ms);
+            solo.expire(&retained);
             self.slices.contains_key(service)
         });
     }
 
     /// Keeps the calls from before each switch to a new release, for an hour.
-    pub fn track_switches(&mut self, registry: &Registry, now_ms: u64) {
+    pub fn track_switches(&mut self, registry: &Registry, now: Timestamp) {
         let mut known = std::mem::take(&mut self.switches);
         for service in registry.services() {
-            let Some(switch) = tracked_switch(service, now_ms) else {
+            let Some(switch) = tracked_switch(service, now) else {
                 continue;
             };
 
@@ -170,7 +171,7 @@ impl RecentHistory {
             let slices = self.slices.get(name);
             let mut tracked = match known.remove(name) {
                 Some(tracked) if tracked.revision == switch.revision => tracked,
-                _ => match Switch::new(switch, slices, now_ms) {
+                _ => match Switch::new(switch, slices, now) {
                     Some(tracked) => tracked,
                     None => continue,
                 },
@@ -184,20 +185,20 @@ impl RecentHistory {
         }
     }
 
-    /// The long windows of a service that end at `now_ms`.
-    pub fn windows(&self, service: &Service, now_ms: u64) -> LongWindows {
+    /// The long windows of a service that end at `now`.
+    pub fn windows(&self, service: &Service, now: Timestamp) -> LongWindows {
         let name = service.name().as_str();
         let Some(slices) = self.slices.get(name) else {
             return LongWindows::default();
         };
         let change = service.last_weight_change();
 
-        let changed_ms = change.map_or(0, |change| change.at_ms + REPORT_DELAY_MS);
+        let changed = change.map_or(Timestamp::UNIX_EPOCH, |change| change.at.saturating_add(REPORT_DELAY));
         let comparable = slices
             .iter()
             .rev()
             .take_while(|slice| {
-                slice.time_ms.start >= changed_ms && !slice.is_missing_release(service)
+                slice.time.start >= changed && !slice.is_missing_release(service)
             })
             .count();
 
@@ -205,10 +206,10 @@ impl RecentHistory {
             .switches
             .get(name)
             .filter(|switch| change.is_some_and(|change| change.revision == switch.revision));
-        let solo = self.solo.get(name).map(|solo| solo.ages(now_ms));
+        let solo = self.solo.get(name).map(|solo| solo.ages(now));
         LongWindows {
-            all: windows(slices, slices.len(), now_ms),
-            since_change: (comparable < slices.len()).then(|| windows(slices, comparable, now_ms)),
+            all: windows(slices, slices.len(), now),
+            since_change: (comparable < slices.len()).then(|| windows(slices, comparable, now)),
             before_switch: switch.and_then(|switch| switch.before.clone()),
             around_switch: switch.and_then(|switch| switch.around),
             solo: solo.unwrap_or_default(),
@@ -217,10 +218,10 @@ impl RecentHistory {
 }
 
 /// The change of the last hour that gave all calls to a newer release.
-fn tracked_switch(service: &Service, now_ms: u64) -> Option<&RouteChange> {
+fn tracked_switch(service: &Service, now: Timestamp) -> Option<&RouteChange> {
     let change = service.last_weight_change()?;
     let group = change.after.weights.only()?;
-    if now_ms.saturating_sub(change.at_ms) > SWITCH_TRACKING_MS {
+    if now.saturating_duration_since(change.at) > SWITCH_TRACKING {
         return None;
     }
 
@@ -240,13 +241,13 @@ fn has_custom_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
 }
 
 /// Sums up the newest `count` slices, for each length of a window.
-fn windows(slices: &VecDeque<Slice>, count: usize, now_ms: u64) -> Vec<Window> {
+fn windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window> {
     let mut windows = Vec::new();
     let mut groups = BTreeMap::<TargetGroup, Load>::new();
     let mut summed = 0;
-    for length_ms in WINDOWS_MS {
+    for length in WINDOWS {
         let newest = slices.iter().rev().take(count);
-        let within = newest.take_while(|slice| slice.time_ms.start + length_ms >= now_ms);
+        let within = newest.take_while(|slice| slice.time.start.saturating_add(length) >= now);
         let Some(oldest) = within.clone().last() else {
             continue;
         };
@@ -266,7 +267,7 @@ fn windows(slices: &VecDeque<Slice>, count: usize, now_ms: u64) -> Vec<Window> {
             .skip(summed)
             .flat_map(|slice| &slice.groups);
         windows.push(Window {
-            length: Duration::from_millis(now_ms.saturating_sub(oldest.time_ms.start)),
+            length: now.saturating_duration_since(oldest.time.start),
             load: ServiceLoad {
                 instances: instances(within, &groups),
                 earlier: earlier.map(|(_, load)| Rate::from_requests(load)).sum(),
@@ -322,7 +323,7 @@ impl LongWindows {
 // === impl Switch ===
 
 impl Switch {
-    fn new(change: &RouteChange, slices: Option<&VecDeque<Slice>>, now_ms: u64) -> Option<Self> {
+    fn new(change: &RouteChange, slices: Option<&VecDeque<Slice>>, now: Timestamp) -> Option<Self> {
         let group = change.after.weights.only()?;
 
         let mut before = Rate::default();
@@ -337,10 +338,10 @@ impl Switch {
             }
         }
 
-        let is_new = now_ms.saturating_sub(change.at_ms) <= AFTER_SWITCH_MS;
+        let is_new = now.saturating_duration_since(change.at) <= AFTER_SWITCH;
         Some(Self {
             revision: change.revision,
-            at_ms: change.at_ms,
+            at: change.at,
             group: group.clone(),
             before: None,
             around: is_new.then_some(AroundSwitch {
@@ -350,10 +351,10 @@ impl Switch {
         })
     }
 
-    /// Adds the calls of a period that has ended at `end_ms`, if they are among the first ones.
-    fn add(&mut self, end_ms: u64, load: &ServiceLoad) {
+    /// Adds the calls of a period that has ended at `end`, if they are among the first ones.
+    fn add(&mut self, end: Timestamp, load: &ServiceLoad) {
         if let Some(around) = &mut self.around
-            && (end_ms <= self.at_ms + AFTER_SWITCH_MS
+            && (end <= self.at.saturating_add(AFTER_SWITCH)
                 || around.after.requests < AROUND_SWITCH_REQUESTS)
             && let Some(load) = load.groups.get(&Some(self.group.clone()))
         {
@@ -379,10 +380,10 @@ impl BeforeSwitch {
 
         let before = slices
             .iter()
-            .filter(|slice| slice.time_ms.end <= switch.at_ms);
-        let start_ms = before.clone().next()?.time_ms.start;
-        let end_ms = before.clone().next_back()?.time_ms.end;
-        let time_ms = end_ms.saturating_sub(start_ms);
+            .filter(|slice| slice.time.end <= switch.at);
+        let start = before.clone().next()?.time.start;
+        let end = before.clone().next_back()?.time.end;
+        let length = end.saturating_duration_since(start);
         let loads = before.flat_map(|slice| &slice.groups);
         let requests: f64 = loads.clone().map(|(_, load)| load.requests as f64).sum();
 
@@ -390,7 +391,7 @@ impl BeforeSwitch {
         Some(Self {
             group: group.clone(),
             load: baseline.map(|(_, load)| load).sum(),
-            rate: 1e3 * requests / time_ms.max(1) as f64,
+            rate: 1e3 * requests / length.as_millis().max(1) as f64,
         })
     }
 }

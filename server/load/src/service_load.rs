@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::LoadTotals;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
@@ -17,7 +18,7 @@ use crate::table::Table;
 pub struct ClusterLoad {
     pub(crate) services: BTreeMap<String, ServiceLoad>,
     /// Replicas that did not answer. The reports of their callers are missing.
-    pub unreachable: Vec<u64>,
+    pub unreachable: Vec<ReplicaId>,
     /// The failed calls of all services, also of the ones that were not asked for.
     pub failed_requests: FailedRequests,
 }

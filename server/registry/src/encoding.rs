@@ -19,6 +19,7 @@ mod stored_service;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use imbl::OrdMap;
 use prost::bytes::{Buf, Bytes};
@@ -28,6 +29,7 @@ use crate::encoding::snapshot::Snapshot;
 use crate::model::command::Command;
 use crate::model::name::ServiceName;
 use crate::model::state::cluster_version::SUPPORTED;
+use crate::model::timestamp::{Timestamp, saturating_millis};
 use crate::model::validation_error::Invalid;
 
 /// Why bytes cannot be decoded as a command or a snapshot.
@@ -279,7 +281,11 @@ use scalar;
 scalar! {
     bool { bool: |flag| *flag, Ok; }
     u32 { u32: |number| *number, Ok; }
-    u64 { u64: |number| *number, Ok; }
+    u64 {
+        u64: |number| *number, Ok;
+        Timestamp: |at| at.as_millis(), |millis| Ok(Self::from_millis(millis));
+        Duration: |duration| saturating_millis(*duration), |millis| Ok(Self::from_millis(millis));
+    }
     i64 { i64: |number| *number, Ok; }
     String { String: String::clone, Ok; }
     // A copy: a slice would keep the whole decoded snapshot in memory.

@@ -16,6 +16,7 @@ use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Canary, Cause, IfNoData, Plan, Rollout};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use self::cold_start::ColdStarts;
 use self::compression::Compression;
@@ -61,7 +62,7 @@ pub(crate) struct Analysis {
     /// The number of intervals in a row in which the canary could take no calls.
     gone_intervals: u32,
     /// The wall clock at the last interval in which the canary had no ready instance.
-    unready_at_ms: Option<u64>,
+    unready_at: Option<Timestamp>,
     /// What the signals found in the last interval. `None` before this leader has judged an
     /// interval of the step.
     pub(crate) findings: Option<Findings>,
@@ -121,7 +122,7 @@ pub(crate) struct Snapshot<'a> {
     /// `None` before the first step.
     pub(crate) step: Option<Step>,
     pub(crate) elapsed: u32,
-    pub(crate) now_ms: u64,
+    pub(crate) now: Timestamp,
 }
 
 impl Analysis {
@@ -164,7 +165,7 @@ impl Analysis {
             scraped: Vec::new(),
             bypass: None,
             gone_intervals: 0,
-            unready_at_ms: None,
+            unready_at: None,
             findings: None,
             evidence: 0.0,
             needs_checkpoint: false,
@@ -416,7 +417,7 @@ impl Analysis {
             ready,
             clock: shared.clock,
             elapsed: snapshot.elapsed,
-            now_ms: snapshot.now_ms,
+            now: snapshot.now,
             requests: Sides::new(verdict.canary_requests, verdict.control_requests),
             origin: interval.origin,
             metrics,
@@ -436,23 +437,23 @@ impl Analysis {
         is_unready: bool,
     ) -> bool {
         let rollout = snapshot.rollout;
-        let now_ms = snapshot.now_ms;
+        let now = snapshot.now;
         if is_unready {
-            self.unready_at_ms = Some(now_ms);
+            self.unready_at = Some(now);
         }
 
         let restart = canary
             .restarts
             .iter()
             .rfind(|restart| restart.is_canary)
-            .map(|restart| restart.exit.at_ms);
-        let first_requests = (rollout.step == Some(0)).then_some(rollout.step_started_at_ms);
+            .map(|restart| restart.exit.at);
+        let first_requests = (rollout.step == Some(0)).then_some(rollout.step_started_at);
 
         let within = CONNECT_GRACE_PERIOD + step::interval(&rollout.plan);
-        let mut starts = [self.unready_at_ms, restart, first_requests]
+        let mut starts = [self.unready_at, restart, first_requests]
             .into_iter()
             .flatten();
-        starts.any(|at_ms| u128::from(now_ms.abs_diff(at_ms)) < within.as_millis())
+        starts.any(|at| now.abs_diff(at) < within)
     }
 
     /// Gives the interval to each signal that applies in this step. Returns their answers, the most

@@ -12,6 +12,7 @@ use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::analysis::{Analysis, Snapshot};
 use crate::assessment::Classification;
@@ -68,7 +69,7 @@ impl Analyzer {
         let mut stored = std::mem::take(&mut state.services).into_iter();
         let services = rollout.canaries.iter().map(|canary| {
             let service = canary.service.as_str();
-            let before = history.minutes(service, &canary.controls, canary.baseline_until_ms);
+            let before = history.minutes(service, &canary.controls, canary.baseline_until);
             Analysis::new(&rollout.plan, stored.next().unwrap_or_default(), &before)
         });
 
@@ -96,7 +97,7 @@ impl Analyzer {
 
         let state = &mut self.state;
         state.step = Some(index);
-        state.step_started_at_ms = rollout.step_started_at_ms;
+        state.step_started_at_ms = rollout.step_started_at.as_millis();
         state.highest_step = state.highest_step.max(index);
         state.elapsed_intervals = 0;
         state.waited_intervals = 0;
@@ -117,14 +118,14 @@ impl Analyzer {
         true
     }
 
-    /// Adds one interval: the calls to each service, in the order of the canaries. `now_ms` is the
+    /// Adds one interval: the calls to each service, in the order of the canaries. `now` is the
     /// wall clock.
     pub fn add(
         &mut self,
         registry: &Registry,
         rollout: &Rollout,
         loads: &[ServiceLoad],
-        now_ms: u64,
+        now: Timestamp,
     ) {
         let elapsed = self
             .state
@@ -137,7 +138,7 @@ impl Analyzer {
             rollout,
             step: self.step(rollout),
             elapsed,
-            now_ms,
+            now,
         };
         for ((service, canary), load) in self.services.iter_mut().zip(&rollout.canaries).zip(loads)
         {
@@ -215,7 +216,7 @@ impl Analyzer {
         &mut self,
         rollout: &Rollout,
         queries: &Queries,
-        now_ms: u64,
+        now: Timestamp,
     ) -> Vec<QueryTarget> {
         let mut targets = Vec::new();
         let has_queries = self
@@ -236,7 +237,7 @@ impl Analyzer {
                 targets.extend(
                     analysis
                         .windows
-                        .due(query, releases, (rollout.id, index), now_ms),
+                        .due(query, releases, (rollout.id, index), now),
                 );
             }
         }

@@ -4,6 +4,7 @@ use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit, SignalVerdict};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Canary, Rollout};
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::clock::Clock;
 use crate::finding::{Control, Finding};
@@ -24,8 +25,8 @@ pub(crate) struct Context<'a> {
     pub(crate) clock: Clock,
     /// All intervals of this step, also the silent ones.
     pub(crate) elapsed: u32,
-    /// The wall clock, in milliseconds since the Unix epoch.
-    pub(crate) now_ms: u64,
+    /// The wall clock.
+    pub(crate) now: Timestamp,
     /// The calls of this step.
     pub(crate) requests: Sides<u64>,
     pub(crate) origin: Origin,

@@ -55,7 +55,7 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
 /// return to it between two checkpoints, so the index of the step is not enough.
 pub fn is_for_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) -> bool {
     checkpoint.step == rollout.position()
-        && checkpoint.step_started_at_ms == rollout.step_started_at_ms
+        && checkpoint.step_started_at_ms == rollout.step_started_at.as_millis()
 }
 
 /// Whether a rollout would notice that a whole service gets worse. That needs a baseline.

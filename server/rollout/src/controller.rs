@@ -16,6 +16,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Cause, Finding, Move, Rollout, State};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::analyzer::Analyzer;
 use crate::checkpoint::finding_to_wire;
@@ -148,12 +149,12 @@ impl Controller {
         &mut self,
         registry: &Registry,
         queries: &Queries,
-        now_ms: u64,
+        now: Timestamp,
     ) -> Vec<QueryTarget> {
         let mut targets = Vec::new();
         for (id, tracked) in &mut self.rollouts {
             if let Some(rollout) = registry.rollouts().get(*id) {
-                targets.extend(tracked.analyzer.due_queries(rollout, queries, now_ms));
+                targets.extend(tracked.analyzer.due_queries(rollout, queries, now));
             }
         }
         targets
@@ -171,13 +172,13 @@ impl Controller {
     }
 
     /// Ends the intervals that are due. `registry` is the one of the tick. `alarms` has the
-    /// services with alarms. `now_ms` is the wall clock.
+    /// services with alarms. `now` is the wall clock.
     pub fn analyze(
         &mut self,
         registry: &Registry,
         poll: &Poll,
         alarms: &AlarmsByService,
-        now_ms: u64,
+        now: Timestamp,
     ) -> Vec<Decision> {
         let failed_requests = poll.failed_requests();
         let mut decisions = Vec::new();
@@ -196,7 +197,7 @@ impl Controller {
                 .map(|canary| canary.service.as_str());
             let analyzer = &mut tracked.analyzer;
             if !rollout.is_under_analysis() {
-                analyzer.add(registry, rollout, &[], now_ms);
+                analyzer.add(registry, rollout, &[], now);
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
                 let causes = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
@@ -207,12 +208,12 @@ impl Controller {
                         return None;
                     }
 
-                    let since_ms = alarms.get(&cause.service)?.since_ms;
-                    let change = RecentChange::newest(registry, &cause.service, since_ms, now_ms);
+                    let since = alarms.get(&cause.service)?.since;
+                    let change = RecentChange::newest(registry, &cause.service, since, now);
                     Some(Dependency { cause, change })
                 });
                 analyzer.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
-                analyzer.add(registry, rollout, &period.services, now_ms);
+                analyzer.add(registry, rollout, &period.services, now);
             }
 
             let (mut next_move, mut finding) = analyzer.decide(registry, rollout);
@@ -234,7 +235,7 @@ impl Controller {
                     to: next_move,
                     finding,
                     checkpoint: tracked.checkpoint().encode_to_vec().into(),
-                    at_ms: now_ms,
+                    at: now,
                 }));
             }
         }

@@ -5,6 +5,7 @@ use trimtab_load::summary::Summary;
 use trimtab_registry::rollout::{Canary, IfNoData, Rollout};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::analyzer::Analyzer;
 use crate::health;
@@ -37,7 +38,7 @@ struct Traffic {
 
 impl Forecast {
     /// Forecasts a running bake. The result is empty for any other rollout.
-    pub fn new(registry: &Registry, bake: &Rollout, history: &History, now_ms: u64) -> Self {
+    pub fn new(registry: &Registry, bake: &Rollout, history: &History, now: Timestamp) -> Self {
         let [canary] = bake.canaries.as_slice() else {
             return Self::default();
         };
@@ -50,7 +51,7 @@ impl Forecast {
 
         let step = Step::new(&bake.plan, bake.step.unwrap_or_default());
         let traffic = Traffic {
-            rate: request_rate(history, canary, now_ms),
+            rate: request_rate(history, canary, now),
             share: step.fraction(),
             seconds: bake.plan.bake_seconds.into(),
         };
@@ -122,11 +123,11 @@ impl Traffic {
     }
 }
 
-fn request_rate(history: &History, canary: &Canary, now_ms: u64) -> f64 {
+fn request_rate(history: &History, canary: &Canary, now: Timestamp) -> f64 {
     let mut groups = canary.controls.clone();
     groups.push(canary.group.clone());
 
-    let minutes = history.minutes(canary.service.as_str(), &groups, now_ms);
+    let minutes = history.minutes(canary.service.as_str(), &groups, now);
     let recent: Summary = minutes.into_iter().take(RATE_MINUTES).sum();
     recent.failures.requests as f64 / recent.seconds.max(1.0)
 }

@@ -7,6 +7,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Plan;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::finding::QueryError;
 use crate::sides::Sides;
@@ -36,12 +37,12 @@ pub struct Query {
 pub struct QueryTarget {
     /// The groups of the canary and of its control, each with its PromQL.
     pub requests: [(GroupName, String); 2],
-    /// The end of the window, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The end of the window.
+    pub at: Timestamp,
     pub(crate) rollout: Revision,
     pub(crate) service: usize,
     name: String,
-    started_ms: u64,
+    started: Timestamp,
     must_not_fall: bool,
 }
 
@@ -65,9 +66,9 @@ pub(crate) struct Windows {
 #[derive(Debug)]
 struct WindowStarts {
     /// The start of the first window. An answer for an earlier window is from an earlier step.
-    first_ms: u64,
+    first: Timestamp,
     /// The start of the current window.
-    current_ms: u64,
+    current: Timestamp,
 }
 
 /// Checks that a replica with these queries can run those of a plan.
@@ -155,7 +156,7 @@ impl Windows {
         (name, query): (&str, Option<&Query>),
         (service, groups): (&ServiceName, Sides<&GroupName>),
         (rollout, service_index): (Revision, usize),
-        now_ms: u64,
+        now: Timestamp,
     ) -> Option<QueryTarget> {
         let Some(query) = query else {
             self.query_results.push(QueryResult {
@@ -167,25 +168,26 @@ impl Windows {
         };
 
         let starts = self.starts.entry(name.to_owned()).or_insert(WindowStarts {
-            first_ms: now_ms,
-            current_ms: now_ms,
+            first: now,
+            current: now,
         });
-        if now_ms < starts.current_ms + 1_000 * query.window_seconds {
+        let window = Duration::from_secs(query.window_seconds);
+        if now < starts.current.saturating_add(window) {
             return None;
         }
 
-        let started_ms = std::mem::replace(&mut starts.current_ms, now_ms);
+        let started = std::mem::replace(&mut starts.current, now);
         let requests = [groups.canary, groups.control].map(|group| {
             let promql = query.render(service.as_str(), group.as_str());
             (group.clone(), promql)
         });
         Some(QueryTarget {
             requests,
-            at_ms: now_ms,
+            at: now,
             rollout,
             service: service_index,
             name: name.to_owned(),
-            started_ms,
+            started,
             must_not_fall: query.must_not_fall,
         })
     }
@@ -193,7 +195,7 @@ impl Windows {
     /// Adds the values of the canary and its control, unless their window is of an earlier step.
     pub(crate) fn add(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
         let starts = self.starts.get(&target.name);
-        if starts.is_none_or(|starts| target.started_ms < starts.first_ms) {
+        if starts.is_none_or(|starts| target.started < starts.first) {
             return;
         }
 

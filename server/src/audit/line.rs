@@ -1,7 +1,6 @@
 //! The lines of the audit file.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
 
 use humantime::format_rfc3339_millis;
 use serde::Serialize;
@@ -10,6 +9,7 @@ use trimtab_registry::event::{InstanceChange, InstanceChangeKind};
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::text::{Author, Reason};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::requests::ClientRequest;
 use crate::{convert, wall_clock};
@@ -67,8 +67,8 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-fn time(at_ms: u64) -> String {
-    format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at_ms)).to_string()
+fn time(at: Timestamp) -> String {
+    format_rfc3339_millis(at.into()).to_string()
 }
 
 impl Line {
@@ -98,7 +98,7 @@ impl Line {
             ..Line::applied(
                 cluster,
                 change.revision.0,
-                change.at_ms,
+                change.at,
                 &change.author,
                 &change.reason,
             )
@@ -112,7 +112,7 @@ impl Line {
             ..Line::applied(
                 cluster,
                 change.revision.0,
-                change.at_ms,
+                change.at,
                 &change.author,
                 &change.reason,
             )
@@ -130,7 +130,7 @@ impl Line {
         };
 
         Line {
-            time: time(change.at_ms),
+            time: time(change.at),
             cluster: format!("{cluster:016x}"),
             revision: Some(change.revision.0),
             kind: kind.to_owned(),
@@ -143,9 +143,9 @@ impl Line {
         }
     }
 
-    fn applied(cluster: u64, revision: u64, at_ms: u64, author: &Author, reason: &Reason) -> Line {
+    fn applied(cluster: u64, revision: u64, at: Timestamp, author: &Author, reason: &Reason) -> Line {
         Line {
-            time: time(at_ms),
+            time: time(at),
             cluster: format!("{cluster:016x}"),
             revision: Some(revision),
             identity: author.identity.to_string(),
@@ -162,7 +162,7 @@ impl Line {
             "requested"
         };
         Line {
-            time: time(wall_clock::now_ms()),
+            time: time(wall_clock::now()),
             kind: kind.to_owned(),
             service: request.service.clone().unwrap_or_default(),
             identity: request.identity.clone(),

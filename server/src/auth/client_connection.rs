@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_load::dependencies::Source;
 use trimtab_registry::name::{CallerService, InstanceId, ServiceName};
 use trimtab_registry::printable::sanitize_client_name;
@@ -479,9 +480,9 @@ impl ClientConnection {
     ///
     /// # Errors
     /// PERMISSION_DENIED.
-    pub fn require_replica(&self, id: u64) -> Result<(), Status> {
+    pub fn require_replica(&self, id: ReplicaId) -> Result<(), Status> {
         match self.subject {
-            Subject::Role(Role::Replica(Some(certified))) if certified != id => {
+            Subject::Role(Role::Replica(Some(certified))) if certified != id.0 => {
                 // The client may have the right certificate when it connects again.
                 self.schedule_disconnect();
                 let message = format!("{} sends a message as replica {id}", self.name());

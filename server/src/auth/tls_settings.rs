@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::source::SourceName;
 use trimtab_tls::connect::Connector;
 use trimtab_tls::{Credentials, Expected, Identity, RoleMapping};
@@ -45,14 +46,14 @@ impl TlsSettings {
 impl Dialer {
     /// A channel that connects when it is used. `id` is the replica that must be at the endpoint; 0
     /// if it is not known.
-    pub fn channel(&self, endpoint: &Endpoint, id: u64) -> Channel {
+    pub fn channel(&self, endpoint: &Endpoint, id: ReplicaId) -> Channel {
         let Some(tls) = &self.0 else {
             return endpoint.connect_lazy();
         };
 
         let expected = Expected::Replica {
             roles: tls.roles.clone(),
-            id: (id != 0).then_some(id),
+            id: (id != ReplicaId::NONE).then_some(id.0),
         };
         let credentials = tls.credentials.clone();
         endpoint.connect_with_connector_lazy(Connector::new(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use tokio::time::{Instant, timeout};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{AcksRequest, AcksResponse, CallerAck, CallerCount};
 use trimtab_registry::name::ServiceName;
 
@@ -88,7 +89,7 @@ impl AckCollector {
         services: &[ServiceName],
         when_confirmed: u64,
         route_revisions: Vec<u64>,
-    ) -> Vec<(u64, Option<AcksResponse>)> {
+    ) -> Vec<(ReplicaId, Option<AcksResponse>)> {
         let request = AcksRequest {
             services: services.iter().map(ToString::to_string).collect(),
             when_confirmed,
@@ -108,7 +109,7 @@ impl AckCollector {
     fn merge(
         &self,
         local: AcksResponse,
-        responses: Vec<(u64, Option<AcksResponse>)>,
+        responses: Vec<(ReplicaId, Option<AcksResponse>)>,
     ) -> ClusterAcks {
         let mut cluster = ClusterAcks::default();
         cluster.add_response(self.peers.local().id, local);
@@ -134,7 +135,7 @@ impl AckCollector {
             let acks = services
                 .iter()
                 .flat_map(|service| self.callers.service_acks(now, service))
-                .map(|ack| CallerAck { replica, ..ack })
+                .map(|ack| CallerAck { replica: replica.0, ..ack })
                 .collect();
             let in_flight = services
                 .iter()
@@ -186,7 +187,7 @@ impl AckCollector {
         AcksResponse {
             losses: losses.map(|loss| (&loss).into()).collect(),
             connected: connected.for_services(services).to_messages(),
-            members: self.peers.ids(),
+            members: self.peers.ids().into_iter().map(u64::from).collect(),
             ..AcksResponse::default()
         }
     }

@@ -95,6 +95,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<Loss>> {
 
 #[cfg(test)]
 mod tests {
+    use trimtab_registry::replica::ReplicaId;
     use trimtab_registry::name::ServiceName;
 
     use super::*;
@@ -106,7 +107,7 @@ mod tests {
         let path = directory.path().join(CALLERS_FILE);
         assert_eq!(read(directory.path()), []);
         let mut loss = Loss {
-            replica: 2,
+            replica: ReplicaId(2),
             cause: Cause::Hung,
             is_outage: true,
             ..Loss::default()

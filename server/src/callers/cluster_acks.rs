@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{AcksResponse, CallerAck, RequestsInFlight};
 use trimtab_registry::name::{GroupName, ServiceName};
 
@@ -27,16 +28,16 @@ pub struct ClusterAcks {
     in_flight: BTreeMap<String, BTreeMap<(String, String), RequestsInFlight>>,
     pub(super) connected: CallerCounts,
     losses: BTreeMap<LossKey, Loss>,
-    responded: BTreeSet<u64>,
-    unreachable: BTreeSet<u64>,
+    responded: BTreeSet<ReplicaId>,
+    unreachable: BTreeSet<ReplicaId>,
     /// Members that any replica knows.
-    members: BTreeSet<u64>,
+    members: BTreeSet<ReplicaId>,
 }
 
 /// Reports with the same key are about the same loss.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct LossKey {
-    replica: u64,
+    replica: ReplicaId,
     cause: Cause,
     is_outage: bool,
 }
@@ -56,15 +57,15 @@ pub struct Acks {
     /// such caller is waited for.
     pub extra_wait: Duration,
     /// Replicas that did not answer.
-    pub unreachable: Vec<u64>,
+    pub unreachable: Vec<ReplicaId>,
     /// The unreachable replicas whose callers are not waited for any more.
-    pub presumed_dead: Vec<u64>,
+    pub presumed_dead: Vec<ReplicaId>,
 }
 
 impl ClusterAcks {
-    pub fn add_response(&mut self, replica: u64, response: AcksResponse) {
+    pub fn add_response(&mut self, replica: ReplicaId, response: AcksResponse) {
         self.responded.insert(replica);
-        self.members.extend(response.members);
+        self.members.extend(response.members.into_iter().map(ReplicaId));
 
         for ack in response.acks {
             self.add_ack(ack);

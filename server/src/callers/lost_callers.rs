@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
+
 use crate::callers::counts::CallerCounts;
 use crate::callers::wait_after_loss::{CLIENT_RECONNECT_WINDOW, Cause, Loss};
 
@@ -21,14 +23,14 @@ pub enum PollResult {
 /// The callers of all replicas, and the recent losses. A clone costs little.
 #[derive(Clone, Debug)]
 pub struct LostCallers {
-    local_id: u64,
+    local_id: ReplicaId,
     /// The replicas that answered the last poll, including this one.
-    running: BTreeMap<u64, RunningReplica>,
+    running: BTreeMap<ReplicaId, RunningReplica>,
     /// The members that did not answer.
-    outages: BTreeMap<u64, Outage>,
+    outages: BTreeMap<ReplicaId, Outage>,
     /// The losses that are not outages, by replica and cause. Losses with the same replica and
     /// cause are merged, which bounds their number.
-    losses: BTreeMap<(u64, Cause), ExpectedCallers>,
+    losses: BTreeMap<(ReplicaId, Cause), ExpectedCallers>,
 }
 
 #[derive(Clone, Debug)]
@@ -53,7 +55,7 @@ struct ExpectedCallers {
 }
 
 impl ExpectedCallers {
-    fn loss(&self, now: Duration, replica: u64, cause: Cause) -> Loss {
+    fn loss(&self, now: Duration, replica: ReplicaId, cause: Cause) -> Loss {
         Loss {
             replica,
             cause,
@@ -66,7 +68,7 @@ impl ExpectedCallers {
 
 impl LostCallers {
     /// The state of the new replica `local_id`.
-    pub fn new(local_id: u64) -> LostCallers {
+    pub fn new(local_id: ReplicaId) -> LostCallers {
         LostCallers {
             local_id,
             running: BTreeMap::new(),
@@ -77,7 +79,7 @@ impl LostCallers {
 
     /// The state after a restart. `persisted` is from [`LostCallers::losses_to_persist`]. The ages of the kept
     /// losses begin again at zero.
-    pub fn after_restart(local_id: u64, persisted: Vec<Loss>) -> LostCallers {
+    pub fn after_restart(local_id: ReplicaId, persisted: Vec<Loss>) -> LostCallers {
         let mut lost = LostCallers::new(local_id);
         lost.record(
             Duration::ZERO,
@@ -112,8 +114,8 @@ impl LostCallers {
     pub fn update(
         &mut self,
         now: Duration,
-        results: BTreeMap<u64, PollResult>,
-        quorum: &BTreeSet<u64>,
+        results: BTreeMap<ReplicaId, PollResult>,
+        quorum: &BTreeSet<ReplicaId>,
     ) {
         self.prune_expired(now);
         self.count_shed(now);
@@ -141,8 +143,8 @@ impl LostCallers {
     fn update_outages(
         &mut self,
         now: Duration,
-        results: &BTreeMap<u64, PollResult>,
-        quorum: &BTreeSet<u64>,
+        results: &BTreeMap<ReplicaId, PollResult>,
+        quorum: &BTreeSet<ReplicaId>,
     ) {
         for (replica, mut outage) in std::mem::take(&mut self.outages) {
             match results.get(&replica) {
@@ -177,8 +179,8 @@ impl LostCallers {
     }
 
     /// Begins an outage for each replica whose last run does not answer.
-    fn find_outages(&mut self, now: Duration, results: &BTreeMap<u64, PollResult>) {
-        let replicas: BTreeSet<u64> = results.keys().chain(self.running.keys()).copied().collect();
+    fn find_outages(&mut self, now: Duration, results: &BTreeMap<ReplicaId, PollResult>) {
+        let replicas: BTreeSet<ReplicaId> = results.keys().chain(self.running.keys()).copied().collect();
         for replica in replicas {
             let before = self.running.get(&replica);
             let run = before.map(|before| before.run);
@@ -260,7 +262,7 @@ impl LostCallers {
         );
     }
 
-    fn record(&mut self, since: Duration, replica: u64, cause: Cause, counts: &CallerCounts) {
+    fn record(&mut self, since: Duration, replica: ReplicaId, cause: Cause, counts: &CallerCounts) {
         let expected = self.losses.entry((replica, cause)).or_default();
         expected.since = expected.since.max(since);
         expected.counts.merge_max(counts);
@@ -268,7 +270,7 @@ impl LostCallers {
 
     /// Adds to the `counts` of a replica the counts that the other replicas have for the same
     /// services and origins.
-    fn cluster_totals(&self, replica: u64, counts: &CallerCounts) -> CallerCounts {
+    fn cluster_totals(&self, replica: ReplicaId, counts: &CallerCounts) -> CallerCounts {
         let mut sum = counts.clone();
         for (_, other) in self.running.iter().filter(|(id, _)| **id != replica) {
             for (service, origin, _) in counts.iter() {
@@ -280,7 +282,7 @@ impl LostCallers {
     }
 
     /// The other replicas that answered the last poll.
-    pub fn running_peers(&self) -> Vec<u64> {
+    pub fn running_peers(&self) -> Vec<ReplicaId> {
         let running = self.running.keys().copied();
         running
             .filter(|replica| *replica != self.local_id)
@@ -305,7 +307,7 @@ impl LostCallers {
 
     /// The loss at a replica that does not answer. If no poll has noticed the outage yet, the loss
     /// begins now.
-    pub fn outage(&self, now: Duration, replica: u64) -> Loss {
+    pub fn outage(&self, now: Duration, replica: ReplicaId) -> Loss {
         let loss = match self.outages.get(&replica) {
             Some(outage) => outage.expected.loss(now, replica, outage.cause),
             None => Loss {

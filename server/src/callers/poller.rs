@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
 
 use crate::callers::connected::{ConnectedCallers, Protocol};
@@ -30,7 +31,7 @@ pub struct Poller {
 }
 
 /// The counts of each other replica, by the id of the replica.
-type ParsedCounts = BTreeMap<u64, PeerCounts>;
+type ParsedCounts = BTreeMap<ReplicaId, PeerCounts>;
 
 /// The counts of one replica. They are parsed again only when `run` or `version` changes.
 #[derive(Default)]
@@ -93,7 +94,7 @@ impl Poller {
         &self,
         counts: CallerCounts,
         parsed: &mut ParsedCounts,
-    ) -> Option<(BTreeMap<u64, PollResult>, BTreeSet<u64>)> {
+    ) -> Option<(BTreeMap<ReplicaId, PollResult>, BTreeSet<ReplicaId>)> {
         let table = self.peers.table().borrow().clone();
         let others = self.peers.ids();
         parsed.retain(|id, _| others.contains(id));
@@ -101,12 +102,12 @@ impl Poller {
         let run = self.run;
         let mut results =
             BTreeMap::from([(self.peers.local().id, PollResult::Running { run, counts })]);
-        let mut quorum: BTreeSet<u64> = self.quorum().into_iter().collect();
+        let mut quorum: BTreeSet<ReplicaId> = self.quorum().into_iter().collect();
         for id in others {
             let peer = table.get(&id)?;
             let last = &peer.last;
             if peer.reach == Reachability::Responsive {
-                quorum.extend(&last.quorum);
+                quorum.extend(last.quorum.iter().copied().map(ReplicaId));
             }
 
             let result = match peer.reach {
@@ -145,7 +146,7 @@ impl Poller {
             } else {
                 counts.to_messages()
             },
-            quorum: self.quorum(),
+            quorum: self.quorum().into_iter().map(u64::from).collect(),
             ..HeartbeatResponse::default()
         }
     }
@@ -161,7 +162,7 @@ impl Poller {
     }
 
     /// The other replicas that answered the last heartbeat.
-    pub fn running_peers(&self) -> Vec<u64> {
+    pub fn running_peers(&self) -> Vec<ReplicaId> {
         self.lost().running_peers()
     }
 
@@ -171,12 +172,12 @@ impl Poller {
     }
 
     /// The loss at a replica that has just failed to answer a request.
-    pub fn outage(&self, replica: u64) -> Loss {
+    pub fn outage(&self, replica: ReplicaId) -> Loss {
         self.lost().outage(self.now(), replica)
     }
 
     /// Whether a replica that does not answer may have had callers in the last seconds.
-    pub fn was_serving(&self, replica: u64) -> bool {
+    pub fn was_serving(&self, replica: ReplicaId) -> bool {
         self.outage(replica).age < CLIENT_RECONNECT_WINDOW
     }
 
@@ -206,7 +207,7 @@ impl Poller {
     }
 
     /// Members that take part in consensus, as far as this replica knows.
-    fn quorum(&self) -> Vec<u64> {
+    fn quorum(&self) -> Vec<ReplicaId> {
         let status = self.status.borrow();
         let followers = status.followers.iter().copied();
         followers.chain(status.leader()).collect()

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1;
 use trimtab_registry::printable::quoted;
 
@@ -35,7 +36,7 @@ const LISTED_MAX: usize = 5;
 /// An event at which callers lost their connection to a replica, or got none.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Loss {
-    pub replica: u64,
+    pub replica: ReplicaId,
     pub cause: Cause,
     /// Whether the replica still does not answer the replica that reports this.
     pub is_outage: bool,
@@ -195,7 +196,7 @@ fn describe_callers(callers: &CallerCounts) -> Option<String> {
 impl From<&Loss> for v1::Loss {
     fn from(loss: &Loss) -> v1::Loss {
         v1::Loss {
-            replica: loss.replica,
+            replica: loss.replica.0,
             cause: loss.cause.into(),
             is_outage: loss.is_outage,
             age: Some(duration(loss.age)),
@@ -208,7 +209,7 @@ impl From<v1::Loss> for Loss {
     fn from(message: v1::Loss) -> Loss {
         let age = message.age.as_ref();
         Loss {
-            replica: message.replica,
+            replica: ReplicaId(message.replica),
             cause: message.cause(),
             is_outage: message.is_outage,
             age: age

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::{
     AddReplicaRequest, AddReplicaResponse, Members, PromoteReplicaRequest, PromoteReplicaResponse,
@@ -159,7 +160,7 @@ fn no_leader_error(cluster: &Cluster) -> Status {
 
 async fn forward_to<Q, A, F>(
     cluster: &Cluster,
-    leader: u64,
+    leader: ReplicaId,
     request: Q,
     identity: &Identity,
     forward: impl Fn(Leader, Request<Q>) -> F,
@@ -207,7 +208,7 @@ async fn change(
         description: change.to_string(),
         actor: Actor::parse(actor).map_err(from_invalid)?.to_string(),
         reason: Reason::parse(reason).map_err(from_invalid)?.to_string(),
-        at_ms: wall_clock::now_ms(),
+        at_ms: wall_clock::now().as_millis(),
         identity: identity.to_string(),
     };
 
@@ -256,7 +257,7 @@ async fn add(
     let add = Change::Add { id, member };
     let changed = change(&cluster, add, &request.actor, &request.reason, &identity).await?;
     Ok(AddReplicaResponse {
-        id,
+        id: id.0,
         address,
         changed,
         members: members(&cluster),
@@ -264,10 +265,10 @@ async fn add(
 }
 
 /// Asks the replica at `address` for its id, and checks that it can join.
-async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, Member), Status> {
+async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(ReplicaId, Member), Status> {
     let local = cluster.peers.local();
     let identify = |at: String| async move {
-        let response = identify_at(&local.dialer, &at, 0, local.id, local.contact.disk_id).await;
+        let response = identify_at(&local.dialer, &at, ReplicaId::NONE, local.id, local.contact.disk_id).await;
         response.map_err(|error| {
             Status::failed_precondition(format!(
                 "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
@@ -276,7 +277,7 @@ async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(u64, 
     };
 
     let found = identify(address.to_owned()).await?;
-    let id = found.replica_id;
+    let id = ReplicaId(found.replica_id);
     if found.cluster_id != 0 && found.cluster_id != local.cluster_id {
         return Err(Status::failed_precondition(format!(
             "replica {id} at {address} belongs to another cluster, {:016x}; start it with --join and an empty data directory",
@@ -324,16 +325,17 @@ async fn promote(
     request: PromoteReplicaRequest,
     identity: Identity,
 ) -> Result<PromoteReplicaResponse, Status> {
-    check_not_superseded(&cluster, request.replacing, request.started_at_revision).await?;
+    let replacing = ReplicaId(request.replacing);
+    check_not_superseded(&cluster, replacing, request.started_at_revision).await?;
 
     // A leader cannot remove its own vote, so the next leader does it.
-    if request.replacing == cluster.id && request.replacing != 0 {
+    if replacing == cluster.id && replacing != ReplicaId::NONE {
         return Err(step_down(&cluster).await);
     }
 
     let promotion = Change::Promote {
-        id: request.id,
-        replacing: (request.replacing != 0).then_some(request.replacing),
+        id: ReplicaId(request.id),
+        replacing: ReplicaId::nonzero(request.replacing),
     };
     let changed = change(
         &cluster,
@@ -355,18 +357,18 @@ async fn remove(
     request: RemoveReplicaRequest,
     identity: Identity,
 ) -> Result<RemoveReplicaResponse, Status> {
-    check_not_superseded(&cluster, request.id, request.started_at_revision).await?;
+    let id = ReplicaId(request.id);
+    check_not_superseded(&cluster, id, request.started_at_revision).await?;
 
     // A leader cannot remove itself, so the next leader does it. The last voter has no successor,
     // and its removal is refused with that reason below.
-    let is_last = cluster.raft.status().borrow().members.roles.voters == [request.id];
-    if request.id == cluster.id && !is_last {
+    let is_last = cluster.raft.status().borrow().members.voters().eq([id]);
+    if id == cluster.id && !is_last {
         return Err(step_down(&cluster).await);
     }
 
     let removal = Change::Remove {
-        id: request.id,
-        force: request.force,
+        id, force: request.force,
     };
     let changed = change(
         &cluster,
@@ -386,7 +388,7 @@ async fn remove(
 /// Rejects a delayed request to remove the member `id`, which may have been readmitted since.
 async fn check_not_superseded(
     cluster: &Cluster,
-    id: u64,
+    id: ReplicaId,
     started: Option<u64>,
 ) -> Result<(), Status> {
     let Some(started) = started else {
@@ -420,7 +422,7 @@ async fn transfer_leadership(
     cluster: Arc<Cluster>,
     request: TransferLeadershipRequest,
 ) -> Result<TransferLeadershipResponse, Status> {
-    let to = (request.to != 0).then_some(request.to);
+    let to = ReplicaId::nonzero(request.to);
     let leader_id = cluster.raft.transfer_leadership(to).await?;
-    Ok(TransferLeadershipResponse { leader_id })
+    Ok(TransferLeadershipResponse { leader_id: leader_id.0 })
 }

@@ -26,7 +26,7 @@ pub(super) async fn compare(cluster: Arc<Cluster>) {
                 }
                 Some(false) if diverged.insert(id) => {
                     tracing::error!(
-                        peer = id,
+                        peer = id.0,
                         "replicas applied the same log with different results"
                     );
                 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::IdentifyResponse;
 
 use crate::cluster::Cluster;
@@ -83,12 +84,12 @@ async fn identify_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<Iden
 
 fn notice(response: IdentifyResponse) -> RemovalNotice {
     RemovalNotice {
-        from: response.replica_id,
+        from: ReplicaId(response.replica_id),
         applied: response.applied_index,
         voters: response
             .voters
             .into_iter()
-            .map(|voter| (voter.replica_id, voter.address))
+            .map(|voter| (ReplicaId(voter.replica_id), voter.address))
             .collect(),
     }
 }

@@ -57,8 +57,8 @@ impl Cluster {
         let members = Arc::clone(&self.raft.status().borrow().members);
         let header = SnapshotFileHeader {
             cluster_id: self.raft.cluster_id(),
-            saved_at_ms: wall_clock::now_ms(),
-            saved_by: self.id,
+            saved_at_ms: wall_clock::now().as_millis(),
+            saved_by: self.id.0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             source: source.into(),
             unconfirmed_entries: 0,

@@ -3,6 +3,7 @@
 //! That rules out a downgrade, so it only happens at an operator's request.
 
 use tonic::Status;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::FinalizeUpgradeResponse;
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::command::Command;
@@ -12,9 +13,9 @@ use super::Cluster;
 #[derive(Debug, thiserror::Error)]
 enum UpgradeError {
     #[error("replica {0} is unreachable; start or remove it first")]
-    Unreachable(u64),
+    Unreachable(ReplicaId),
     #[error("replica {0} is still running an older release; upgrade it first")]
-    Outdated(u64),
+    Outdated(ReplicaId),
     #[error("replicas have different state; `trimtab cluster status` shows the alarm")]
     Diverged,
 }

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use trimtab_registry::replica::ReplicaId;
+
 use crate::config::error::{ConfigError, invalid};
 
-pub(super) fn parse_peers(flags: &[String]) -> Result<BTreeMap<u64, String>, ConfigError> {
+pub(super) fn parse_peers(flags: &[String]) -> Result<BTreeMap<ReplicaId, String>, ConfigError> {
     let mut peers = BTreeMap::new();
     for flag in flags.iter().filter(|flag| !flag.trim().is_empty()) {
         let Some((id, address)) = flag.trim().split_once('=') else {
@@ -21,14 +23,14 @@ pub(super) fn parse_peers(flags: &[String]) -> Result<BTreeMap<u64, String>, Con
 }
 
 fn insert_peer(
-    peers: &mut BTreeMap<u64, String>,
+    peers: &mut BTreeMap<ReplicaId, String>,
     id: &str,
     address: &str,
 ) -> Result<(), ConfigError> {
     let number = id
-        .parse::<u64>()
+        .parse::<ReplicaId>()
         .ok()
-        .filter(|id| *id > 0)
+        .filter(|id| *id > ReplicaId::NONE)
         .ok_or_else(|| invalid("--peers", id, "replica ids are whole numbers from 1"))?;
     check_address("--peers", address)?;
 
@@ -69,9 +71,9 @@ pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigE
 
 /// The advertised address: the flag, or this replica's entry in `--peers`. Both must agree.
 pub(super) fn advertise_address(
-    id: u64,
+    id: ReplicaId,
     flag: Option<String>,
-    peers: &BTreeMap<u64, String>,
+    peers: &BTreeMap<ReplicaId, String>,
 ) -> Result<Option<String>, ConfigError> {
     if let Some(address) = &flag {
         check_address("--advertise", address)?;
@@ -87,7 +89,7 @@ pub(super) fn advertise_address(
             "--peers",
             peers
                 .keys()
-                .map(u64::to_string)
+                .map(ReplicaId::to_string)
                 .collect::<Vec<_>>()
                 .join(","),
             format!("must list all replicas, and replica {id} is missing"),
@@ -99,7 +101,7 @@ pub(super) fn advertise_address(
 /// The addresses of `--join`. Not allowed together with `--peers`.
 pub(super) fn parse_join(
     join: Option<Vec<String>>,
-    peers: &BTreeMap<u64, String>,
+    peers: &BTreeMap<ReplicaId, String>,
 ) -> Result<Vec<String>, ConfigError> {
     // An empty variable of the environment counts as not set.
     let join: Vec<String> = join

@@ -123,7 +123,7 @@ fn flags_win_over_the_file_and_unknown_keys_are_refused() {
     }
     .resolve()
     .expect("valid");
-    assert_eq!((config.id, config.members.len()), (3, 2));
+    assert_eq!((config.id, config.members.len()), (ReplicaId(3), 2));
     assert_eq!(config.data_dir, PathBuf::from("from-flag"));
     let leases = config.leases;
     assert_eq!(

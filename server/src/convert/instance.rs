@@ -13,6 +13,7 @@ use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIde
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::route::reported_route;
 
@@ -70,7 +71,7 @@ pub(crate) fn lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
 pub(crate) fn register(
     request: v1::RegisterRequest,
     tls_identity: Option<&str>,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<RegisterBatch, Invalid> {
     let service = new_service(&request.service)?;
     let Some(wire) = request.instance else {
@@ -111,14 +112,14 @@ pub(crate) fn register(
     };
     let known_route = request
         .known_route
-        .map(|route| reported_route(route, at_ms))
+        .map(|route| reported_route(route, at))
         .transpose()?;
 
     let first = Register {
         service,
         instance: spec,
         ttl,
-        at_ms,
+        at,
         known_route: known_route.map(Box::new),
         started: request.started_at_revision.map(Revision),
     };
@@ -176,7 +177,7 @@ fn millis(duration: &prost_types::Duration) -> u64 {
 }
 
 /// Converts a change of status.
-pub(crate) fn set_status(request: &v1::SetStatusRequest, at_ms: u64) -> Result<SetStatus, Invalid> {
+pub(crate) fn set_status(request: &v1::SetStatusRequest, at: Timestamp) -> Result<SetStatus, Invalid> {
     let Some(lease) = &request.lease else {
         return Err(Invalid::new("lease", "", "must be set"));
     };
@@ -198,6 +199,6 @@ pub(crate) fn set_status(request: &v1::SetStatusRequest, at_ms: u64) -> Result<S
         status,
         reason: Reason::shortened(&request.reason),
         sequence: request.sequence,
-        at_ms,
+        at,
     })
 }

@@ -15,6 +15,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, IfHeld, IfNoData, Plan, State};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::text::Identity;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::check_options;
 
 use super::duration;
@@ -23,7 +24,7 @@ use super::route::change_options;
 pub(crate) fn start_rollout(
     request: v1::StartRolloutRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<StartRollout, Invalid> {
     let canaries = request.canaries.iter().map(|canary| {
         Ok(NewCanary {
@@ -36,14 +37,14 @@ pub(crate) fn start_rollout(
         canaries: canaries.collect::<Result<_, Invalid>>()?,
         plan: parse_plan(request.plan.unwrap_or_default())?,
         replace: request.replace,
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }
 
 pub(crate) fn update_rollout(
     request: v1::UpdateRolloutRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<UpdateRollout, Invalid> {
     let action = match request.action() {
         v1::RolloutAction::Pause => Action::Pause,
@@ -70,7 +71,7 @@ pub(crate) fn update_rollout(
         group,
         checked_step: request.checked_step,
         check_output: request.check_output.as_deref().map(printable_tail),
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }
 

@@ -1,5 +1,7 @@
 //! Converts routes, their changes and their history.
 
+use std::time::Duration;
+
 use trimtab_proto::v1::{self, rollback_target, service_shift};
 use trimtab_registry::cluster_changes::ClusterChange;
 use trimtab_registry::command::{
@@ -16,6 +18,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{BasisPoints, Route, Weights};
 use trimtab_registry::service::Service;
 use trimtab_registry::text::{Actor, Author, Identity, Reason, RequestId};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
 use super::{policy, rule};
@@ -51,15 +54,14 @@ pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute
         age: None,
         release_order: view.release_order.iter().map(ToString::to_string).collect(),
         baseline_capacity: view.baseline,
-        first_registration: view.first_registration_at_ms.map(timestamp),
+        first_registration: view.first_registration_at.map(timestamp),
     }
 }
 
 /// Converts a route reported by an instance.
-pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownRoute, Invalid> {
+pub(super) fn reported_route(known: v1::KnownRoute, at: Timestamp) -> Result<KnownRoute, Invalid> {
     let route = known.route.unwrap_or_default();
     let age = known.age.as_ref().and_then(trimtab_proto::duration::parse);
-    let age_ms = age.unwrap_or_default().as_millis();
     let groups = |names: &[String], limit| -> Result<Vec<_>, _> {
         names
             .iter()
@@ -76,10 +78,10 @@ pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownR
         rules: rule::parse(route.rules)?,
         cluster: known.cluster_id,
         revision: Revision(known.revision),
-        received_at_ms: at_ms.saturating_sub(u64::try_from(age_ms).unwrap_or(u64::MAX)),
+        received_at: at.saturating_sub(age.unwrap_or_default()),
         weights: weights(&route.weights)?,
         policy: policy::parse(route.policy.unwrap_or_default())?,
-        first_registration_at_ms: known.first_registration.as_ref().map(epoch_millis),
+        first_registration_at: known.first_registration.as_ref().map(parse_timestamp),
     })
 }
 
@@ -117,7 +119,7 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
     v1::RouteChange {
         service: change.service.to_string(),
         revision: change.revision.0,
-        at: Some(timestamp(change.at_ms)),
+        at: Some(timestamp(change.at)),
         actor: change.author.actor.to_string(),
         identity: change.author.identity.to_string(),
         reason: change.reason.to_string(),
@@ -134,7 +136,7 @@ pub(crate) fn cluster_change(change: &ClusterChange) -> v1::ClusterChange {
     v1::ClusterChange {
         revision: change.revision.0,
         description: change.description.clone(),
-        at: Some(timestamp(change.at_ms)),
+        at: Some(timestamp(change.at)),
         actor: change.author.actor.to_string(),
         reason: change.reason.to_string(),
         identity: change.author.identity.to_string(),
@@ -146,27 +148,27 @@ pub(crate) fn drained(service: &Service) -> Vec<v1::DrainedInstance> {
     let drains = service.drains().map(|(id, drain)| v1::DrainedInstance {
         instance_id: id.to_string(),
         is_registered: service.instance(id).is_some(),
-        at: Some(timestamp(drain.at_ms)),
+        at: Some(timestamp(drain.at)),
         actor: drain.author.actor.to_string(),
         identity: drain.author.identity.to_string(),
         reason: drain.reason.to_string(),
-        until: drain.until_ms.map(timestamp),
+        until: drain.until.map(timestamp),
     });
     drains.collect()
 }
 
-pub(crate) fn timestamp(at_ms: u64) -> prost_types::Timestamp {
+pub(crate) fn timestamp(at: Timestamp) -> prost_types::Timestamp {
     prost_types::Timestamp {
-        seconds: i64::try_from(at_ms / 1_000).unwrap_or(i64::MAX),
-        nanos: (at_ms % 1_000) as i32 * 1_000_000,
+        seconds: i64::try_from(at.as_secs()).unwrap_or(i64::MAX),
+        nanos: i32::from(at.subsec_millis()) * 1_000_000,
     }
 }
 
-/// Converts a time to milliseconds since the Unix epoch. An earlier time becomes 0.
-fn epoch_millis(at: &prost_types::Timestamp) -> u64 {
+/// Converts a protobuf timestamp, treating negative components as zero.
+fn parse_timestamp(at: &prost_types::Timestamp) -> Timestamp {
     let seconds = u64::try_from(at.seconds).unwrap_or(0);
     let millis = u64::try_from(at.nanos / 1_000_000).unwrap_or(0);
-    seconds.saturating_mul(1_000).saturating_add(millis)
+    Timestamp::from_secs(seconds).saturating_add(Duration::from_millis(millis))
 }
 
 fn revision(revision: Option<u64>) -> Option<Revision> {
@@ -177,14 +179,14 @@ fn revision(revision: Option<u64>) -> Option<Revision> {
 pub(super) fn change_options(
     options: Option<v1::ChangeOptions>,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<Change, Invalid> {
     let options = options.unwrap_or_default();
     let actor = Actor::parse(&options.actor).map_err(|invalid| invalid.at("options.actor"))?;
     Ok(Change {
         author: Author { actor, identity },
         reason: Reason::parse(&options.reason).map_err(|invalid| invalid.at("options.reason"))?,
-        at_ms,
+        at,
         request_id: RequestId::parse(&options.request_id)
             .map_err(|invalid| invalid.at("options.request_id"))?,
         force: options.force,
@@ -196,24 +198,24 @@ pub(super) fn change_options(
 pub(crate) fn shift(
     request: v1::ShiftRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<Shift, Invalid> {
     let shifts = request.shifts.into_iter().map(service_shift);
     Ok(Shift {
         shifts: shifts.collect::<Result<_, _>>()?,
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }
 
 pub(crate) fn forget(
     request: v1::ForgetRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<Forget, Invalid> {
     let services = request.services.iter().map(|name| ServiceName::parse(name));
     Ok(Forget {
         services: services.collect::<Result<_, _>>()?,
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }
 
@@ -270,7 +272,7 @@ fn weights(wire: &[v1::GroupWeight]) -> Result<Weights, Invalid> {
 pub(crate) fn rollback(
     request: v1::RollbackRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<Rollback, Invalid> {
     let targets = request.targets.into_iter().map(|target| {
         Ok(RollbackTarget {
@@ -282,7 +284,7 @@ pub(crate) fn rollback(
 
     Ok(Rollback {
         targets: targets.collect::<Result<_, Invalid>>()?,
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }
 
@@ -301,11 +303,11 @@ fn undo(wire: Option<rollback_target::Undo>) -> Result<Undo, Invalid> {
 pub(crate) fn teardown(
     request: v1::TeardownRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<Teardown, Invalid> {
     let end_streams_after = request
         .end_streams_after
-        .map(|wire| millis("end_streams_after", &wire));
+        .map(|wire| parse_duration("end_streams_after", &wire));
 
     let group = match (request.group.as_str(), request.replaced_by.as_str()) {
         (group, "") => GroupName::parse(group)?,
@@ -325,31 +327,33 @@ pub(crate) fn teardown(
         service: ServiceName::parse(&request.service)?,
         group,
         predecessors: !request.replaced_by.is_empty(),
-        end_streams_after_ms: end_streams_after.transpose()?.unwrap_or_default(),
+        end_streams_after: end_streams_after.transpose()?.unwrap_or_default(),
         expected: revision(request.expected_route_revision),
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }
 
-fn millis(field: &str, wire: &prost_types::Duration) -> Result<u64, Invalid> {
+/// Parses a duration and truncates it to the whole milliseconds that a command encodes.
+fn parse_duration(field: &str, wire: &prost_types::Duration) -> Result<Duration, Invalid> {
     let parsed = trimtab_proto::duration::parse(wire).ok_or_else(|| {
         let seconds = format_args!("{} s", wire.seconds);
         Invalid::new(field, seconds, "must not be negative")
     })?;
-    Ok(u64::try_from(parsed.as_millis()).unwrap_or(u64::MAX))
+    let millis = u64::try_from(parsed.as_millis()).unwrap_or(u64::MAX);
+    Ok(Duration::from_millis(millis))
 }
 
 pub(crate) fn adjust(
     request: v1::AdjustInstanceRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<AdjustInstance, Invalid> {
     use v1::adjust_instance_request::Adjustment as WireAdjustment;
 
     let adjustment = match request.adjustment {
         Some(WireAdjustment::Drain(true)) => {
-            let for_ms = |wire| millis("drain_for", &wire);
-            Adjustment::Drain(request.drain_for.map(for_ms).transpose()?)
+            let parse = |wire| parse_duration("drain_for", &wire);
+            Adjustment::Drain(request.drain_for.map(parse).transpose()?)
         }
         Some(WireAdjustment::Drain(false)) => Adjustment::Undrain,
         // The capacity 0 ends the override, so that the registered capacity applies again.
@@ -371,6 +375,6 @@ pub(crate) fn adjust(
         instance: InstanceId::parse(&request.instance_id)?,
         adjustment,
         expected: revision(request.expected_route_revision),
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }

@@ -11,6 +11,7 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_registry::rollout::Exit;
 use trimtab_registry::source::{Namespace, Origin, SourceName, SourceNamespace, Workload};
 use trimtab_registry::text::{Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_tls::roles::TRUST_DOMAIN;
 
 use super::instance::new_service;
@@ -53,7 +54,7 @@ pub(crate) fn synced_instance(
 fn parse_exit(wire: &v1::ProcessExit) -> Option<Exit> {
     let at = wire.at()?.duration_since(UNIX_EPOCH).ok()?;
     Some(Exit {
-        at_ms: at.as_millis().try_into().ok()?,
+        at: Timestamp::from_millis(at.as_millis().try_into().ok()?),
         code: Some(wire.code),
     })
 }
@@ -61,12 +62,12 @@ fn parse_exit(wire: &v1::ProcessExit) -> Option<Exit> {
 /// Converts what a source reports about a service of a lost cluster.
 pub(crate) fn reported_service(
     wire: v1::KnownService,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<KnownService, Invalid> {
     let namespaces = wire.namespaces.iter().take(NAMESPACES_MAX);
     let retiring = wire.retiring_groups.iter().take(GROUPS_MAX);
     Ok(KnownService {
-        route: reported_route(wire.route.unwrap_or_default(), at_ms)?,
+        route: reported_route(wire.route.unwrap_or_default(), at)?,
         namespaces: namespaces
             .map(|name| Namespace::parse(name))
             .collect::<Result<_, _>>()?,
@@ -87,7 +88,7 @@ pub(crate) fn origin(origin: &Origin) -> v1::InstanceOrigin {
 pub(crate) fn allow_source(
     request: v1::AllowSourceRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<AllowSource, Invalid> {
     Ok(AllowSource {
         service: new_service(&request.service)?,
@@ -96,14 +97,14 @@ pub(crate) fn allow_source(
             namespace: Namespace::parse(&request.namespace)?,
         },
         deny: request.deny,
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }
 
 pub(crate) fn remove_source(
     request: v1::RemoveSourceRequest,
     identity: Identity,
-    at_ms: u64,
+    at: Timestamp,
 ) -> Result<RemoveSource, Invalid> {
     let namespace = match request.namespace.as_str() {
         "" => None,
@@ -113,6 +114,6 @@ pub(crate) fn remove_source(
     Ok(RemoveSource {
         namespace,
         source: SourceName::parse(&request.source)?,
-        change: change_options(request.options, identity, at_ms)?,
+        change: change_options(request.options, identity, at)?,
     })
 }

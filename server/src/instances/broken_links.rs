@@ -82,6 +82,6 @@ fn removal(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstan
         remove,
         known: None,
         identity: Identity::default(),
-        at_ms: wall_clock::now_ms(),
+        at: wall_clock::now(),
     })
 }

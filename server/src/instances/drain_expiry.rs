@@ -13,6 +13,7 @@ use tracing::{debug, info};
 use trimtab_registry::command::Command;
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::cluster::Cluster;
 use crate::tasks::ticks;
@@ -29,17 +30,17 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 
     let started = Instant::now();
     let mut ticks = ticks(CHECK_INTERVAL);
-    let mut deadlines = DrainDeadlines::at_start(&cluster.raft.registry(), wall_clock::now_ms());
+    let mut deadlines = DrainDeadlines::at_start(&cluster.raft.registry(), wall_clock::now());
     loop {
         ticks.tick().await;
 
-        let now = started.elapsed();
-        let now_ms = wall_clock::now_ms();
+        let elapsed = started.elapsed();
+        let now = wall_clock::now();
         let checked = cluster.raft.read(move |registry| {
             // Each command has the revision of this check. So it cannot end a drain that is renewed
             // afterwards.
-            let undrain = |(service, instance)| registry.undrain(service, instance, now_ms);
-            let due = deadlines.update(registry, now).into_iter().map(undrain);
+            let undrain = |(service, instance)| registry.undrain(service, instance, now);
+            let due = deadlines.update(registry, elapsed).into_iter().map(undrain);
             (deadlines, due.collect::<Vec<_>>())
         });
         let Ok((updated, due)) = checked.await else {
@@ -71,17 +72,17 @@ struct DrainDeadlines(HashMap<DrainKey, Duration>);
 struct DrainKey {
     service: ServiceName,
     instance: InstanceId,
-    at_ms: u64,
-    until_ms: u64,
+    at: Timestamp,
+    until: Timestamp,
 }
 
 impl DrainDeadlines {
     /// Computes the ends of the drains that are older than this process.
-    fn at_start(registry: &Registry, now_ms: u64) -> Self {
+    fn at_start(registry: &Registry, now: Timestamp) -> Self {
         let mut deadlines = HashMap::new();
         for drain in drains(registry) {
-            let remaining_ms = drain.until_ms.saturating_sub(now_ms.max(drain.at_ms));
-            deadlines.insert(drain, Duration::from_millis(remaining_ms));
+            let remaining = drain.until.saturating_duration_since(now.max(drain.at));
+            deadlines.insert(drain, remaining);
         }
         Self(deadlines)
     }
@@ -92,7 +93,7 @@ impl DrainDeadlines {
         let known = std::mem::take(&mut self.0);
         let mut due = Vec::new();
         for drain in drains(registry) {
-            let length = Duration::from_millis(drain.until_ms.saturating_sub(drain.at_ms));
+            let length = drain.until.saturating_duration_since(drain.at);
             let end = match known.get(&drain) {
                 Some(end) => *end,
                 None => now.saturating_add(length),
@@ -109,12 +110,12 @@ impl DrainDeadlines {
 fn drains(registry: &Registry) -> impl Iterator<Item = DrainKey> {
     registry.services().flat_map(|service| {
         service.drains().filter_map(|(instance, drain)| {
-            let until_ms = drain.until_ms?;
+            let until = drain.until?;
             Some(DrainKey {
                 service: service.name().clone(),
                 instance: instance.clone(),
-                at_ms: drain.at_ms,
-                until_ms,
+                at: drain.at,
+                until,
             })
         })
     })
@@ -145,12 +146,12 @@ mod tests {
         registry
     }
 
-    fn drain(registry: &mut Registry, at_ms: u64) {
+    fn drain(registry: &mut Registry, at: Timestamp) {
         let service = ServiceName::parse("catalog").expect("is valid");
         let instance = InstanceId::parse("i1").expect("is valid");
         let drain = AdjustInstance {
-            adjustment: Adjustment::Drain(Some(HOUR_MS)),
-            ..registry.undrain(service, instance, at_ms)
+            adjustment: Adjustment::Drain(Some(Duration::from_millis(HOUR_MS))),
+            ..registry.undrain(service, instance, at)
         };
         apply(registry, &Command::AdjustInstance(drain));
     }
@@ -158,10 +159,10 @@ mod tests {
     #[test]
     fn drain_lasts_for_its_time_whatever_the_clocks_show() {
         let mut registry = with_two_instances();
-        let mut deadlines = DrainDeadlines::at_start(&registry, 9 * HOUR_MS);
+        let mut deadlines = DrainDeadlines::at_start(&registry, Timestamp::from_millis(9 * HOUR_MS));
         for at_ms in [4, 14].map(|hours| hours * HOUR_MS) {
             let started = Duration::from_millis(at_ms);
-            drain(&mut registry, at_ms);
+            drain(&mut registry, Timestamp::from_millis(at_ms));
             assert_eq!(deadlines.update(&registry, started), []);
             let length = Duration::from_millis(HOUR_MS);
             let late = started + length - Duration::from_millis(1);
@@ -173,13 +174,13 @@ mod tests {
     #[test]
     fn drain_that_is_older_than_the_process_lasts_for_its_rest() {
         let mut registry = with_two_instances();
-        drain(&mut registry, 5 * HOUR_MS);
+        drain(&mut registry, Timestamp::from_millis(5 * HOUR_MS));
         for (now_ms, rest_ms) in [
             (5 * HOUR_MS + 1, HOUR_MS - 1),
             (9 * HOUR_MS, 0),
             (0, HOUR_MS),
         ] {
-            let deadlines = DrainDeadlines::at_start(&registry, now_ms);
+            let deadlines = DrainDeadlines::at_start(&registry, Timestamp::from_millis(now_ms));
             let rest = Duration::from_millis(rest_ms);
             assert!(deadlines.0.values().eq([&rest]), "{now_ms}: {deadlines:?}");
         }

@@ -163,7 +163,7 @@ impl InstanceWriter<'_> {
             .await?;
         let command = Command::Deregister(Deregister {
             lease,
-            at_ms: wall_clock::now_ms(),
+            at: wall_clock::now(),
             identity: self.client.authenticated_identity()?,
             exit_code,
         });

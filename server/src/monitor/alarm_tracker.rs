@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Alarm, Severity};
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::convert;
 
@@ -17,7 +19,7 @@ pub(crate) struct AlarmKey {
     service: String,
     kind: i32,
     group: String,
-    replica_id: u64,
+    replica_id: ReplicaId,
 }
 
 #[derive(Debug, Default)]
@@ -29,7 +31,7 @@ pub(crate) struct AlarmTracker {
 #[derive(Debug)]
 struct FiringAlarm {
     /// `None`: it began before the first update.
-    since_ms: Option<u64>,
+    since: Option<Timestamp>,
     /// The alarm as it was when it began.
     alarm: Alarm,
 }
@@ -47,7 +49,7 @@ pub(crate) enum Change {
 pub(crate) struct AlarmChange {
     pub(crate) change: Change,
     pub(crate) alarm: Alarm,
-    pub(crate) at_ms: u64,
+    pub(crate) at: Timestamp,
 }
 
 impl AlarmKey {
@@ -62,7 +64,7 @@ impl AlarmKey {
             } else {
                 String::new()
             },
-            replica_id: alarm.replica_id,
+            replica_id: ReplicaId(alarm.replica_id),
         }
     }
 }
@@ -71,11 +73,11 @@ impl AlarmTracker {
     /// Takes all current alarms, and returns those that have changed.
     pub(crate) fn update<'a>(
         &mut self,
-        now_ms: u64,
+        now: Timestamp,
         alarms: impl IntoIterator<Item = &'a Alarm>,
     ) -> Vec<(Change, Alarm)> {
-        let (new_change, since_ms) = match self.firing {
-            Some(_) => (Change::Fired, Some(now_ms)),
+        let (new_change, since) = match self.firing {
+            Some(_) => (Change::Fired, Some(now)),
             None => (Change::AlreadyFiring, None),
         };
         let mut before = self.firing.take().unwrap_or_default();
@@ -91,7 +93,7 @@ impl AlarmTracker {
             } else {
                 changes.push((new_change, alarm.clone()));
                 entry.insert(FiringAlarm {
-                    since_ms,
+                    since,
                     alarm: alarm.clone(),
                 });
             }
@@ -115,7 +117,7 @@ impl AlarmTracker {
     pub(crate) fn firing_for(
         &self,
         service: &str,
-        now_ms: u64,
+        now: Timestamp,
     ) -> impl Iterator<Item = (&Alarm, Duration)> {
         let first = AlarmKey {
             service: service.to_owned(),
@@ -126,15 +128,15 @@ impl AlarmTracker {
             .flat_map(move |firing| firing.range(first.clone()..))
             .take_while(move |(key, _)| key.service == service)
             .map(move |(_, firing)| {
-                let age_ms = now_ms.saturating_sub(firing.since_ms.unwrap_or(0));
-                (&firing.alarm, Duration::from_millis(age_ms))
+                let since = firing.since.unwrap_or(Timestamp::UNIX_EPOCH);
+                (&firing.alarm, now.saturating_duration_since(since))
             })
     }
 
     /// Sets `since` of the alarms that have none, if this tracker has seen them begin.
     pub(crate) fn add_start_times(&self, alarms: &mut [Alarm]) {
         for alarm in alarms {
-            let seen = || self.firing.as_ref()?.get(&AlarmKey::new(alarm))?.since_ms;
+            let seen = || self.firing.as_ref()?.get(&AlarmKey::new(alarm))?.since;
             alarm.since = alarm.since.or_else(|| seen().map(convert::timestamp));
         }
     }
@@ -157,21 +159,21 @@ mod tests {
         let mut tracker = AlarmTracker::default();
         let (v1, v2) = (alarm("v1", "fails 5%"), alarm("v2", "fails 6%"));
         assert_eq!(
-            tracker.update(1_000, [&v1]),
+            tracker.update(Timestamp::from_millis(1_000), [&v1]),
             [(Change::AlreadyFiring, v1.clone())]
         );
         assert_eq!(
-            tracker.update(2_000, [&v1, &v2]),
+            tracker.update(Timestamp::from_millis(2_000), [&v1, &v2]),
             [(Change::Fired, v2.clone())]
         );
         let mut both = [alarm("v1", "fails 7%"), alarm("v2", "fails 7%")];
-        assert_eq!(tracker.update(3_000, &both), []);
+        assert_eq!(tracker.update(Timestamp::from_millis(3_000), &both), []);
         tracker.add_start_times(&mut both);
         assert_eq!(
             both.map(|alarm| alarm.since),
-            [None, Some(convert::timestamp(2_000))]
+            [None, Some(convert::timestamp(Timestamp::from_millis(2_000)))]
         );
-        assert_eq!(tracker.update(4_000, [&v1]), [(Change::Resolved, v2)]);
+        assert_eq!(tracker.update(Timestamp::from_millis(4_000), [&v1]), [(Change::Resolved, v2)]);
     }
 
     #[test]
@@ -181,7 +183,7 @@ mod tests {
             ..alarm(group, "all calls fail")
         };
         let mut tracker = AlarmTracker::default();
-        tracker.update(1_000, [&outage("v1")]);
-        assert_eq!(tracker.update(2_000, [&outage("v2")]), []);
+        tracker.update(Timestamp::from_millis(1_000), [&outage("v1")]);
+        assert_eq!(tracker.update(Timestamp::from_millis(2_000), [&outage("v2")]), []);
     }
 }

@@ -6,10 +6,11 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use prost_types::Timestamp;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Action, Alarm, AlarmKind, Severity};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::notice::Verb;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::{advice, convert};
 
@@ -49,9 +50,9 @@ fn alarm(kind: AlarmKind, message: impl Into<String>) -> Alarm {
 }
 
 /// Creates an alarm about one replica.
-pub(crate) fn replica_alarm(replica_id: u64, kind: AlarmKind, message: impl Into<String>) -> Alarm {
+pub(crate) fn replica_alarm(replica_id: ReplicaId, kind: AlarmKind, message: impl Into<String>) -> Alarm {
     Alarm {
-        replica_id,
+        replica_id: replica_id.0,
         ..alarm(kind, message)
     }
 }
@@ -74,9 +75,8 @@ fn severity(kind: AlarmKind) -> Severity {
 }
 
 /// The start of a problem that has this age.
-fn since(now_ms: u64, age: Duration) -> Option<Timestamp> {
-    let age_ms = u64::try_from(age.as_millis()).ok()?;
-    now_ms.checked_sub(age_ms).map(convert::timestamp)
+fn since(now: Timestamp, age: Duration) -> Option<prost_types::Timestamp> {
+    now.checked_sub(age).map(convert::timestamp)
 }
 
 /// `target` is the group or the instance that the verb needs.

@@ -20,6 +20,7 @@ use trimtab_proto::screens::v1alpha1::{LoadHistory, TimelineKind};
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 use trimtab_tls::credentials;
 
@@ -116,7 +117,7 @@ impl Monitor {
     /// Records the calls of all callers, until it is cancelled.
     pub(crate) async fn record_load(self: Arc<Self>) {
         loop {
-            let now_ms = wall_clock::now_ms();
+            let now = wall_clock::now();
             let mut poll = self
                 .callers
                 .poll_load(None, TablePeriod::Unspecified, LOAD_TIMEOUT)
@@ -126,8 +127,8 @@ impl Monitor {
             let registry = self.cluster.raft.registry();
             let period = {
                 let mut history = self.state.load.lock();
-                history.add(now_ms, &poll);
-                history.recent_history.track_switches(&registry, now_ms);
+                history.add(now, &poll);
+                history.recent_history.track_switches(&registry, now);
                 history.period()
             };
             drop(registry);
@@ -179,7 +180,7 @@ impl Monitor {
 
         let mut status = self.gather_status().await?;
         let mut tracker = self.state.alarms.lock();
-        let changes = tracker.update(status.at_ms, status.all_alarms());
+        let changes = tracker.update(status.at, status.all_alarms());
         for service in &mut status.services {
             tracker.add_start_times(&mut service.alarms);
         }
@@ -191,7 +192,7 @@ impl Monitor {
             self.publish_change(&AlarmChange {
                 change,
                 alarm,
-                at_ms: status.at_ms,
+                at: status.at,
             });
         }
         Ok(status)
@@ -210,7 +211,7 @@ impl Monitor {
         };
         if let Ok(service) = ServiceName::parse(&changed.alarm.service) {
             self.timeline
-                .add_alarm(&service, changed.at_ms, kind, &changed.alarm.message);
+                .add_alarm(&service, changed.at, kind, &changed.alarm.message);
         }
     }
 
@@ -219,13 +220,13 @@ impl Monitor {
     pub(super) fn subscribe_to_alarms(&self) -> mpsc::UnboundedReceiver<AlarmChange> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let tracker = self.state.alarms.lock();
-        let at_ms = self.last_status().map_or(0, |status| status.at_ms);
+        let at = self.last_status().map_or(Timestamp::UNIX_EPOCH, |status| status.at);
         for alarm in tracker.firing().cloned() {
             // This cannot fail, because the receiver is still here.
             let _ = sender.send(AlarmChange {
                 change: Change::AlreadyFiring,
                 alarm,
-                at_ms,
+                at,
             });
         }
         self.state.subscribers.lock().push(sender);
@@ -272,17 +273,17 @@ impl Monitor {
         let Some(service) = registry.service(name) else {
             return EarlierRequests::default();
         };
-        let now_ms = wall_clock::now_ms();
+        let now = wall_clock::now();
 
         let long = self
             .state
             .load
             .lock()
             .recent_history
-            .windows(service, now_ms);
+            .windows(service, now);
         let tracker = self.state.alarms.lock();
         let firing = tracker
-            .firing_for(name.as_str(), now_ms)
+            .firing_for(name.as_str(), now)
             .filter_map(|(alarm, age)| requests::to_firing(alarm, age));
         EarlierRequests {
             long,
@@ -295,12 +296,12 @@ impl Monitor {
         self.state.load.lock()
     }
 
-    /// The calls to a service in the periods that end after `after_ms`.
-    pub(crate) fn load_history(&self, service: &ServiceName, after_ms: u64) -> LoadHistory {
+    /// The calls to a service in the periods that end after `after`.
+    pub(crate) fn load_history(&self, service: &ServiceName, after: Timestamp) -> LoadHistory {
         self.state
             .load
             .lock()
-            .for_service(service.as_str(), after_ms)
+            .for_service(service.as_str(), after)
     }
 }
 

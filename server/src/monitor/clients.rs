@@ -73,7 +73,7 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
     ListOwnClientsResponse {
         clients: clients
             .map(|client| ConnectedClient {
-                replica_id,
+                replica_id: replica_id.0,
                 ..client
             })
             .collect(),
@@ -137,7 +137,7 @@ pub(crate) async fn list_all(monitor: &Monitor, plaintext_only: bool) -> ListCli
                 merged.clients.extend(response.clients);
                 merged.omitted += response.omitted;
             }
-            Err(replica) => merged.unreachable_replicas.push(replica),
+            Err(replica) => merged.unreachable_replicas.push(replica.0),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::ReplicaStatusRequest;
 use trimtab_proto::v1::{Alarm, GetReplicaIdResponse, ReplicaRole, ReplicaStatus, StatusResponse};
 
@@ -30,7 +31,7 @@ impl Monitor {
 
         let committed = replicas.iter().map(|replica| replica.commit_index).max();
         for replica in &mut replicas {
-            replica.is_learner = consensus.members.is_learner(replica.id);
+            replica.is_learner = consensus.members.is_learner(ReplicaId(replica.id));
             if replica.reachable {
                 replica.lag = committed.unwrap_or(0).saturating_sub(replica.applied_index);
             }
@@ -49,11 +50,11 @@ impl Monitor {
         };
         let registry = self.cluster.raft.registry();
         StatusResponse {
-            leader_id: known_leader.or(other_leader).unwrap_or_default(),
+            leader_id: known_leader.or(other_leader).unwrap_or_default().0,
             has_quorum: consensus.has_leader() || other_leader.is_some(),
             alarms,
             replicas,
-            served_by: self.cluster.id,
+            served_by: self.cluster.id.0,
             possibly_stale,
             cluster_version: registry.cluster_version(),
             changes: registry
@@ -64,7 +65,7 @@ impl Monitor {
     }
 
     /// Asks another replica for its status and its local alarms.
-    async fn peer_status(&self, id: u64) -> (ReplicaStatus, Vec<Alarm>) {
+    async fn peer_status(&self, id: ReplicaId) -> (ReplicaStatus, Vec<Alarm>) {
         let peers = &self.cluster.peers;
         let (mut status, alarms) = match peers
             .query(id, SHORT_TIMEOUT, &ReplicaStatusRequest {})
@@ -77,7 +78,7 @@ impl Monitor {
                     None => error.to_string(),
                 };
                 let unreachable = ReplicaStatus {
-                    id,
+                    id: id.0,
                     error,
                     ..ReplicaStatus::default()
                 };
@@ -95,7 +96,7 @@ impl Monitor {
     pub(crate) fn get_replica_id(&self) -> GetReplicaIdResponse {
         GetReplicaIdResponse {
             cluster_id: self.cluster.raft.cluster_id(),
-            replica_id: self.cluster.id,
+            replica_id: self.cluster.id.0,
             process_id: self.process_id,
         }
     }
@@ -104,7 +105,7 @@ impl Monitor {
 /// The alarms that follow from the status of these replicas, and the local ones of this replica.
 pub(crate) fn collect_alarms(monitor: &Monitor, replicas: &[ReplicaStatus]) -> Vec<Alarm> {
     let consensus = monitor.cluster.raft.status().borrow().clone();
-    let mut alarms = cluster::alarms(&consensus, replicas, wall_clock::now_ms());
+    let mut alarms = cluster::alarms(&consensus, replicas, wall_clock::now());
     alarms.extend(replica::local(monitor));
     alarms
 }
@@ -129,13 +130,13 @@ pub(crate) async fn local_status(monitor: &Monitor) -> ReplicaStatus {
     let http_address = advertised(monitor.net.listeners.http);
 
     ReplicaStatus {
-        id: status.id,
+        id: status.id.0,
         address,
         reachable: true,
         role: role(&status, monitor.cluster.raft.can_serve()).into(),
         sources: sources::statuses(monitor, |_| true),
         has_webhook: monitor.webhook.is_some(),
-        stuck_followers: status.stuck_followers,
+        stuck_followers: status.stuck_followers.into_iter().map(u64::from).collect(),
         term: status.term,
         commit_index: status.commit,
         applied_index: status.applied,
@@ -191,7 +192,7 @@ fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
 }
 
 /// The error with which a member has stopped, unless it has run since.
-fn peer_failure(monitor: &Monitor, id: u64) -> Option<String> {
+fn peer_failure(monitor: &Monitor, id: ReplicaId) -> Option<String> {
     let failure = monitor
         .cluster
         .peers
@@ -210,7 +211,7 @@ fn unresponsive_peers(monitor: &Monitor) -> Vec<u64> {
     let unresponsive = table
         .iter()
         .filter(|(_, peer)| peer.last_response_at.elapsed() >= UNRESPONSIVE_AFTER);
-    unresponsive.map(|(id, _)| *id).collect()
+    unresponsive.map(|(id, _)| id.0).collect()
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
 use crate::callers::cluster_acks::{Acks, ClusterAcks};
@@ -36,7 +37,7 @@ type Tallies = BTreeMap<GroupName, Tally>;
 pub(super) struct Facts {
     pub(super) services: Vec<ServiceFacts>,
     pub(super) registry: Registry,
-    pub(super) now_ms: u64,
+    pub(super) now: Timestamp,
     pub(super) possibly_stale: bool,
     pub(super) callers: ClusterAcks,
     /// The listed callers that are behind, and the reasons why callers may be missing.
@@ -163,7 +164,7 @@ fn routed(
         callers_confirmed: callers.count.confirmed as u32,
         window: Some(convert::duration(details.window)),
         settles_within: (!is_settled).then(|| convert::duration(details.settles_within)),
-        settles_within: details.settle_remaining.map(convert::duration),
+        registers_within: details.settle_remaining.map(convert::duration),
         no_instance_requests: loads.get(&None).map_or(0, |load| load.requests),
         alarms,
         mass_expiries: details.mass_expiries.clone(),

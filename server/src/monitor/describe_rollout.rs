@@ -66,14 +66,14 @@ pub(crate) fn describe(
         step_elapsed: Some(convert::duration(time(checkpoint.intervals))),
         step_time: rollout.step.map(step_time),
         evidence_percent: checkpoint.evidence_percent,
-        started_at: Some(convert::timestamp(rollout.started_at_ms)),
-        changed_at: Some(convert::timestamp(rollout.changed_at_ms)),
+        started_at: Some(convert::timestamp(rollout.started_at)),
+        changed_at: Some(convert::timestamp(rollout.changed_at)),
         actor: rollout.author.actor.to_string(),
         identity: rollout.author.identity.to_string(),
         reason: rollout.reason.to_string(),
         step_started_at: rollout
             .step
-            .map(|_| convert::timestamp(rollout.step_started_at_ms)),
+            .map(|_| convert::timestamp(rollout.step_started_at)),
         can_step_back: rollout.can_step_back && trimtab_rollout::monitors_service(&checkpoint),
         stepped_back_from_basis_points: rollout.stepped_back_from.map(|step| plan.share(step)),
         check_output: rollout.check_output.clone(),

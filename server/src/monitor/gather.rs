@@ -18,6 +18,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::convert;
@@ -101,7 +102,7 @@ impl Monitor {
         description.alarms.extend(alarms::sources::service_alarms(
             view,
             stale_sources,
-            facts.now_ms,
+            facts.now,
         ));
         alarms::sort(&mut description.alarms);
         drop(describe_lock);
@@ -152,7 +153,7 @@ impl Monitor {
         }
         let stale_sources = facts.replica_alarms.stale_sources.iter();
         alarms.extend(
-            stale_sources.flat_map(|source| alarms::sources::stale_alarms(source, facts.now_ms)),
+            stale_sources.flat_map(|source| alarms::sources::stale_alarms(source, facts.now)),
         );
         alarms.extend(certificates::summary(
             facts.replica_alarms.certificate_severity(),
@@ -190,16 +191,16 @@ impl Monitor {
 
         let others = others.into_iter().flat_map(|status| &status.services);
         let all_services = others.chain(services.iter());
-        let incidents = Incidents::find(all_services, &facts.load.failed_requests, facts.now_ms);
+        let incidents = Incidents::find(all_services, &facts.load.failed_requests, facts.now);
         for service in services {
-            incidents.explain(service, &facts.registry, facts.now_ms);
+            incidents.explain(service, &facts.registry, facts.now);
         }
     }
 
     /// The services that had an alarm about their calls or instances in the last status.
     pub(crate) fn degraded_services(&self) -> AlarmsByService {
         self.last_status()
-            .map(|status| causes::degraded(&status.services, status.at_ms))
+            .map(|status| causes::degraded(&status.services, status.at))
             .unwrap_or_default()
     }
 
@@ -209,11 +210,11 @@ impl Monitor {
     async fn gather(&self, scope: Scope) -> Result<(Facts, Option<MutexGuard<'_, ()>>), Status> {
         self.cluster.require_caught_up()?;
         let possibly_stale = self.cluster.possibly_stale();
-        let now_ms = wall_clock::now_ms();
+        let now = wall_clock::now();
 
         let selection = scope.clone();
         // All reads use one copy, so that a route and its rollout are those of one revision.
-        let read = move |registry: &Registry| Selection::read(registry, &selection, now_ms);
+        let read = move |registry: &Registry| Selection::read(registry, &selection, now);
         let Selection {
             registry,
             names,
@@ -245,7 +246,7 @@ impl Monitor {
         let facts = Facts {
             services,
             registry,
-            now_ms,
+            now,
             possibly_stale,
             callers,
             acks,
@@ -318,20 +319,20 @@ impl Monitor {
     /// The parts of a service's state that are not in its view.
     pub(super) async fn stored(&self, service: &ServiceName) -> StoredState {
         let name = service.clone();
-        let now_ms = wall_clock::now_ms();
-        let read = move |registry: &Registry| StoredState::read(registry, &name, now_ms);
+        let now = wall_clock::now();
+        let read = move |registry: &Registry| StoredState::read(registry, &name, now);
         self.cluster.raft.read(read).await.unwrap_or_default()
     }
 }
 
 impl Selection {
-    fn read(registry: &Registry, scope: &Scope, now_ms: u64) -> Selection {
+    fn read(registry: &Registry, scope: &Scope, now: Timestamp) -> Selection {
         let mut selected = Selection {
             registry: registry.clone(),
             ..Selection::default()
         };
         for service in scope.services(registry) {
-            let stored = StoredState::read(registry, service.name(), now_ms);
+            let stored = StoredState::read(registry, service.name(), now);
             selected.names.push(service.name().clone());
             selected.revisions.push(service.route_revision().0);
             selected.states.push((ServiceState::new(service), stored));

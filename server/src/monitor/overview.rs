@@ -3,6 +3,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::HashSet;
 use std::fmt::Write;
+use std::time::Duration;
 
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -15,6 +16,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::convert;
 use crate::monitor::Monitor;
@@ -26,7 +28,7 @@ const ROLLOUTS_MAX: usize = 100;
 const CHANGES_MAX: usize = 20;
 
 /// An overview leaves out changes that are older than this.
-const CHANGE_AGE_MS_MAX: u64 = 3_600_000;
+const CHANGE_AGE_MAX: Duration = Duration::from_secs(3_600);
 
 /// A shorter search matches only the names of services, not their instances.
 const INSTANCE_SEARCH_LEN_MIN: usize = 2;
@@ -36,7 +38,7 @@ const INSTANCE_SEARCH_LEN_MIN: usize = 2;
 pub(crate) struct RegistryStatus {
     pub(super) started_at: Instant,
     /// The wall clock at `started_at`.
-    pub(crate) at_ms: u64,
+    pub(crate) at: Timestamp,
     /// The services, sorted by urgency and then by name.
     pub(crate) services: Vec<DescribeResponse>,
     /// Alarms about the registry.
@@ -100,7 +102,7 @@ impl Monitor {
     /// Describes all services now.
     pub(super) async fn gather_status(&self) -> Result<RegistryStatus, Status> {
         let started_at = Instant::now();
-        let at_ms = wall_clock::now_ms();
+        let at = wall_clock::now();
 
         let mut description = self.describe_all(DescribeAllRequest::default()).await?;
         while description.more
@@ -130,7 +132,7 @@ impl Monitor {
         Ok(RegistryStatus {
             registry: self.cluster.raft.registry(),
             started_at,
-            at_ms,
+            at,
             services: description.services,
             alarms: description.alarms,
             possibly_stale: description.possibly_stale,
@@ -151,7 +153,7 @@ impl RegistryStatus {
             .registry
             .services()
             .filter_map(Service::last_weight_change)
-            .filter(|change| self.at_ms.saturating_sub(change.at_ms) <= CHANGE_AGE_MS_MAX)
+            .filter(|change| self.at.saturating_duration_since(change.at) <= CHANGE_AGE_MAX)
             .collect();
         changes.sort_by_key(|change| Reverse(change.revision));
 
@@ -232,7 +234,7 @@ impl RegistryStatus {
             unhealthy: unhealthy.count() as u32,
             rollouts: self.rollouts.clone(),
             changes: self.recent_changes(),
-            at: Some(convert::timestamp(self.at_ms)),
+            at: Some(convert::timestamp(self.at)),
         }
     }
 }

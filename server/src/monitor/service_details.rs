@@ -6,6 +6,7 @@ use trimtab_load::load::LOAD_WINDOW;
 use trimtab_proto::v1::MassExpiry;
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::monitor::Monitor;
 use crate::monitor::background::EarlierRequests;
@@ -30,7 +31,7 @@ pub(crate) struct ServiceDetails {
     pub(crate) requests: EarlierRequests,
     pub(crate) stored: StoredState,
     /// The wall clock.
-    pub(crate) now_ms: u64,
+    pub(crate) now: Timestamp,
 }
 
 impl ServiceDetails {
@@ -55,7 +56,7 @@ impl ServiceDetails {
             contested_ids: monitor.instances.keepalives.contested(service),
             requests: monitor.earlier_requests(registry, service),
             stored,
-            now_ms: wall_clock::now_ms(),
+            now: wall_clock::now(),
         }
     }
 }

@@ -81,7 +81,7 @@ impl Monitor {
             )),
             total: existing.len() as u32,
             omitted: omitted as u32,
-            unreachable_replicas: poll.unreachable().collect(),
+            unreachable_replicas: poll.unreachable().map(u64::from).collect(),
         })
     }
 }

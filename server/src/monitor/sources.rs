@@ -18,7 +18,7 @@ impl Monitor {
         let leader_id = self_declared_leader(&replicas);
         let leader = replicas
             .into_iter()
-            .find(|replica| Some(replica.id) == leader_id)
+            .find(|replica| Some(replica.id) == leader_id.map(u64::from))
             .ok_or_else(|| Status::unavailable("the leader does not answer; try again"))?;
 
         let registry = self.cluster.raft.registry();

@@ -10,13 +10,14 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::route::Route;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::describe_rollout;
 
 /// A guessed route has the time of the first registration, but can be made this much later.
-const GUESS_DELAY_MS: u64 = 60_000;
+const GUESS_DELAY: Duration = Duration::from_secs(60);
 
 /// State of a service that only operators see.
 #[derive(Debug, Default)]
@@ -52,25 +53,25 @@ pub(crate) struct StoredState {
 }
 
 impl StoredState {
-    /// Reads the state of one service. `now_ms` is the wall clock.
-    pub(crate) fn read(registry: &Registry, name: &ServiceName, now_ms: u64) -> StoredState {
+    /// Reads the state of one service. `now` is the wall clock.
+    pub(crate) fn read(registry: &Registry, name: &ServiceName, now: Timestamp) -> StoredState {
         let Some(service) = registry.service(name) else {
             return StoredState::default();
         };
-        let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
+        let age = |at: Timestamp| now.saturating_duration_since(at);
 
         let changes = service.history().map(|change| {
             let is_guess = matches!(change.kind, ChangeKind::Recovered { cluster: 0, .. });
-            let delay_ms = if is_guess { GUESS_DELAY_MS } else { 0 };
+            let delay = if is_guess { GUESS_DELAY } else { Duration::ZERO };
             (
                 change.revision.0,
-                age(change.at_ms.saturating_add(delay_ms)),
+                age(change.at.saturating_add(delay)),
             )
         });
         let gone = service
             .groups()
-            .filter(|group| group.left_at_ms > 0)
-            .map(|group| (group.name.clone(), age(group.left_at_ms)));
+            .filter(|group| group.left_at > Timestamp::UNIX_EPOCH)
+            .map(|group| (group.name.clone(), age(group.left_at)));
         let retiring = service.groups().filter(|group| group.retiring);
         let updates = service.other_changes().filter(|change| {
             change.kind == ChangeKind::RollingUpdate && change.revision > service.route_revision()
@@ -87,7 +88,7 @@ impl StoredState {
                 .map(|rollout| describe_rollout::describe(registry, rollout, None, Some(name))),
             rollout_alarms: rollouts
                 .live(name)
-                .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
+                .map(|rollout| alarms::rollout::alarms(rollout, service, now)),
             bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
             revocable: registry.rollback_candidates(name),
             has_sources: registry.has_owning_source(name),

@@ -8,6 +8,7 @@ use trimtab_proto::screens::v1alpha1::{self, TimelineEntry, TimelineKind};
 use trimtab_registry::event::{Event, InstanceChangeKind};
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::convert;
 
@@ -37,7 +38,7 @@ struct Entries {
 #[derive(Debug)]
 struct Entry {
     number: u64,
-    at_ms: u64,
+    at: Timestamp,
     kind: TimelineKind,
     subject: Subject,
 }
@@ -64,14 +65,14 @@ impl Timeline {
         self.expired_leases.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn applied(&self, now_ms: u64, events: &[Event]) {
+    pub(crate) fn applied(&self, now: Timestamp, events: &[Event]) {
         if !self.is_recording.load(Ordering::Relaxed) {
             return;
         }
 
         let mut entries = self.entries.lock();
         let mut add = |service: &ServiceName, id: &InstanceId, kind| {
-            entries.push(service, now_ms, kind, Subject::Instance(id.clone()));
+            entries.push(service, now, kind, Subject::Instance(id.clone()));
         };
 
         for event in events {
@@ -108,19 +109,19 @@ impl Timeline {
     pub(crate) fn add_alarm(
         &self,
         service: &ServiceName,
-        now_ms: u64,
+        now: Timestamp,
         kind: TimelineKind,
         message: &str,
     ) {
         let subject = Subject::Alarm(message.into());
-        self.entries.lock().push(service, now_ms, kind, subject);
+        self.entries.lock().push(service, now, kind, subject);
     }
 
     pub(crate) fn for_service(&self, service: &ServiceName) -> v1alpha1::Timeline {
         let entries = self.entries.lock();
         let oldest_first = entries.by_service.get(service).into_iter().flatten();
         let newest_first = oldest_first.rev().map(|entry| TimelineEntry {
-            at: Some(convert::timestamp(entry.at_ms)),
+            at: Some(convert::timestamp(entry.at)),
             kind: entry.kind.into(),
             subject: match &entry.subject {
                 Subject::Instance(id) => id.to_string(),
@@ -134,7 +135,7 @@ impl Timeline {
 }
 
 impl Entries {
-    fn push(&mut self, service: &ServiceName, at_ms: u64, kind: TimelineKind, subject: Subject) {
+    fn push(&mut self, service: &ServiceName, at: Timestamp, kind: TimelineKind, subject: Subject) {
         if self.len == ENTRIES_MAX {
             self.drop_older_half();
         }
@@ -147,7 +148,7 @@ impl Entries {
         }
         entries.push_back(Entry {
             number: self.next_number,
-            at_ms,
+            at,
             kind,
             subject,
         });
@@ -178,7 +179,7 @@ mod tests {
         let timeline = Timeline::default();
         let name = |number: usize| ServiceName::parse(&format!("s{number}")).expect("valid");
         let add = |number, text: &str| {
-            timeline.add_alarm(&name(number), 1, TimelineKind::AlarmFiring, text);
+            timeline.add_alarm(&name(number), Timestamp::from_millis(1), TimelineKind::AlarmFiring, text);
         };
         add(0, "quiet");
         (0..2 * ENTRIES_MAX).for_each(|count| add(1, &count.to_string()));

@@ -228,7 +228,7 @@ fn message(acks: Acks) -> AcksResponse {
                 profile: caller.profile,
             })
             .collect(),
-        unreachable_replicas: acks.unreachable.clone(),
+        unreachable_replicas: acks.unreachable.iter().copied().map(u64::from).collect(),
         complete: acks.complete(),
         warnings: acks
             .warnings()

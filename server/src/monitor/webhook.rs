@@ -29,7 +29,7 @@ use crate::wall_clock;
 const TICK: Duration = Duration::from_millis(500);
 
 /// An older event is not sent any more.
-const AGE_MS_MAX: u64 = 3_600_000;
+const AGE_MAX: Duration = Duration::from_secs(3_600);
 
 /// Bounds of the pause after a failed attempt. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -91,18 +91,18 @@ impl Deliveries {
         let mut events = match monitor.last_status() {
             Some(status) => self
                 .alarms
-                .pop_due(status.at_ms, status.all_alarms(), &self.busy),
+                .pop_due(status.at, status.all_alarms(), &self.busy),
             None => Vec::new(),
         };
 
         let registry = monitor.cluster.raft.registry();
         let rollouts = registry.rollouts();
-        let now_ms = wall_clock::now_ms();
+        let now = wall_clock::now();
         for rollout in rollouts.open().chain(rollouts.closed()) {
             let next = rollout
                 .notifications
                 .iter()
-                .find(|notification| now_ms < notification.at_ms + AGE_MS_MAX);
+                .find(|notification| now < notification.at.saturating_add(AGE_MAX));
             if let Some(next) = next
                 && !self.busy.contains(&event::rollout_subject(rollout))
             {
@@ -128,15 +128,16 @@ async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> St
         let wait = error
             .retry_after()
             .map_or(delay, |retry_after| retry_after.max(delay));
-        let remaining = (message.at_ms + AGE_MS_MAX).saturating_sub(wall_clock::now_ms());
-        if error.is_permanent() || remaining == 0 {
+        let deadline = message.at.saturating_add(AGE_MAX);
+        let remaining = deadline.saturating_duration_since(wall_clock::now());
+        if error.is_permanent() || remaining.is_zero() {
             sender.record_drop(message, &error);
             warn!(id, %error, "the webhook has not taken this event, and it is not sent again");
             break;
         }
 
         warn!(id, %error, "the webhook failed: the event is sent again");
-        sleep(wait.min(Duration::from_millis(remaining))).await;
+        sleep(wait.min(remaining)).await;
     }
 
     if let Some(confirmation) = event.confirmation

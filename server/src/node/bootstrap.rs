@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::IdentifyResponse;
 use trimtab_registry::cluster_version::SUPPORTED;
 
@@ -82,7 +83,7 @@ pub async fn bootstrap(
     }
 
     let replica = NewReplica {
-        id: identity.replica_id,
+        id: identity.replica(),
         disk_id: identity.disk_id,
         address: local.contact.address,
         dialer: local.dialer,
@@ -177,7 +178,7 @@ async fn decide(
 /// `listen_for` for one.
 async fn wait_for_former_cluster(
     server: &BootstrapServer,
-    initial_members: &BTreeMap<u64, Member>,
+    initial_members: &BTreeMap<ReplicaId, Member>,
     listen_for: Duration,
 ) -> Option<OtherMember> {
     let is_only_member = initial_members.len() == 1;
@@ -219,11 +220,11 @@ async fn fetch_members(member: &OtherMember, replica: &NewReplica) -> Vec<String
 
 fn identify_response(replica: &NewReplica, initial: &InitialCluster) -> IdentifyResponse {
     IdentifyResponse {
-        replica_id: replica.id,
+        replica_id: replica.id.0,
         disk_id: replica.disk_id,
         address: replica.address.clone(),
         initial_members: match initial {
-            InitialCluster::New(initial_members) => initial_members.keys().copied().collect(),
+            InitialCluster::New(initial_members) => initial_members.keys().map(|id| id.0).collect(),
             InitialCluster::Join(_) => Vec::new(),
         },
         cluster_version: SUPPORTED,
@@ -252,7 +253,7 @@ async fn poll_until_decided(
                 decide_new_cluster(replica, initial_members, &responses)?
             }
             InitialCluster::Join(members) => {
-                let requests = members.iter().map(|at| identify(0, at));
+                let requests = members.iter().map(|at| identify(ReplicaId::NONE, at));
                 decide_join(replica, &join_all(requests).await)?
             }
         };
@@ -273,7 +274,7 @@ async fn poll_until_decided(
         server.set_response(response);
         if server.set_waiting_for(&waiting_for) {
             tracing::info!(
-                replica = replica.id,
+                replica = replica.id.0,
                 "no cluster yet: waiting for {waiting_for}"
             );
         }

@@ -164,7 +164,7 @@ impl ApplyListener for EventDispatcher {
         }
 
         self.record_losses(registry, events);
-        self.timeline.applied(wall_clock::now_ms(), events);
+        self.timeline.applied(wall_clock::now(), events);
     }
 
     fn restored(&mut self, registry: &Registry) {

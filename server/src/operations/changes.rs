@@ -16,6 +16,7 @@ use trimtab_registry::command::{Command, Shift, Teardown};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::{Effect, Outcome, RouteUpdate};
 use trimtab_registry::rejection::Invalid;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::advice;
 use crate::convert;
@@ -39,7 +40,7 @@ impl Operations {
         request: ShiftRequest,
     ) -> Result<ShiftResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::shift(request, client.identity(), wall_clock::now_ms())
+        let command = convert::shift(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         for shift in &command.shifts {
             debug!(
@@ -91,7 +92,7 @@ impl Operations {
         request: RollbackRequest,
     ) -> Result<RollbackResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::rollback(request, client.identity(), wall_clock::now_ms())
+        let command = convert::rollback(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         for target in &command.targets {
             debug!(service = %target.service, undo = ?target.undo, dry_run, "rollback requested");
@@ -140,7 +141,7 @@ impl Operations {
             None => None,
         };
         let ignores_alarms = request.ignore_alarms;
-        let mut command = convert::teardown(request, client.identity(), wall_clock::now_ms())
+        let mut command = convert::teardown(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         debug!(
             service = %command.service,
@@ -217,7 +218,7 @@ impl Operations {
         request: AdjustInstanceRequest,
     ) -> Result<AdjustInstanceResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::adjust(request, client.identity(), wall_clock::now_ms())
+        let command = convert::adjust(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
 
         match self
@@ -245,7 +246,7 @@ impl Operations {
         request: ForgetRequest,
     ) -> Result<ForgetResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::forget(request, client.identity(), wall_clock::now_ms())
+        let command = convert::forget(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
 
         match self
@@ -423,14 +424,14 @@ impl Operations {
             return Ok(Vec::new());
         }
 
-        let end_streams_after = Duration::from_millis(teardown.end_streams_after_ms);
+        let end_streams_after = teardown.end_streams_after;
         let registry = self.cluster.raft.registry();
-        let changed_ms = registry
+        let changed = registry
             .service(&teardown.service)
             .and_then(|service| service.history().next())
-            .map_or(0, |change| change.at_ms);
+            .map_or(Timestamp::UNIX_EPOCH, |change| change.at);
         let guard = TeardownCheck {
-            route_age: Duration::from_millis(wall_clock::now_ms().saturating_sub(changed_ms)),
+            route_age: wall_clock::now().saturating_duration_since(changed),
             service: &teardown.service,
             group: &teardown.group,
             route_revision: route_revision.0,

@@ -114,7 +114,7 @@ impl Operations {
         let promql = query.render(service.as_str(), group.as_str());
         let response = timeout(
             TIMEOUT,
-            self.prometheus.query(&promql, wall_clock::now_ms()),
+            self.prometheus.query(&promql, wall_clock::now()),
         )
         .await;
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use trimtab_registry::printable::is_printable;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::QueryTarget;
 
 use crate::net::http_client::{error_chain, send};
@@ -45,10 +46,10 @@ impl Prometheus {
     ) -> Result<[Option<f64>; 2], String> {
         let [(_, canary), (_, control)] = &target.requests;
         let both = async {
-            let at_ms = target.at_ms;
+            let at = target.at;
             Ok([
-                self.query(canary, at_ms).await?,
-                self.query(control, at_ms).await?,
+                self.query(canary, at).await?,
+                self.query(control, at).await?,
             ])
         };
 
@@ -57,14 +58,14 @@ impl Prometheus {
     }
 
     /// The value of one query at a time. The caller sets the time limit.
-    pub(super) async fn query(&self, promql: &str, at_ms: u64) -> Result<Option<f64>, String> {
+    pub(super) async fn query(&self, promql: &str, at: Timestamp) -> Result<Option<f64>, String> {
         let _permit = self.requests.acquire().await;
 
         let form = format!(
             "query={}&time={}.{:03}&timeout={}",
             utf8_percent_encode(promql, NON_ALPHANUMERIC),
-            at_ms / 1_000,
-            at_ms % 1_000,
+            at.as_secs(),
+            at.subsec_millis(),
             TIMEOUT.as_secs(),
         );
         let request = Request::post(&self.url)

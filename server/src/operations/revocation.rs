@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use tonic::Status;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{
     ConnectedClient, ListRevokedResponse, Revocation, RevokeRequest, RevokeResponse,
 };
@@ -47,7 +48,7 @@ impl Operations {
                 identity: client,
             },
             reason: Reason::parse(&request.reason).map_err(from_invalid)?,
-            at_ms: wall_clock::now_ms(),
+            at: wall_clock::now(),
             // The revocation of an operator or a replica is always forced. Such a client could
             // otherwise escape it by registering instances of any service.
             force: request.force
@@ -193,7 +194,7 @@ fn ensure_not_member(operations: &Operations, identity: &Identity) -> Result<(),
     let own_role = tls.roles.role(tls.credentials.current().identity());
 
     let reason = match tls.roles.role(&identity.as_str().into()) {
-            Some(Role::Replica(Some(id))) if members.get(id).is_some() => format!(
+            Some(Role::Replica(Some(id))) if members.get(ReplicaId(id)).is_some() => format!(
                 "{identity} belongs to replica {id}, which is a member. First remove it: trimtab cluster remove {id}"
             ),
             Some(Role::Replica(_)) if own_role == Some(Role::Replica(None)) => {

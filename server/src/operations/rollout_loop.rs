@@ -136,7 +136,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
     );
 
     let controller = Arc::clone(&operations.monitor.analysis);
-    let now_ms = wall_clock::now_ms();
+    let now = wall_clock::now();
     let finished_scrapes: Vec<_> = std::iter::from_fn(|| scrapes.try_join_next())
         .filter_map(propagate_panic)
         .collect();
@@ -157,7 +157,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         }
 
         let targets = controller.scrape_targets(&registry);
-        let decisions = controller.analyze(&registry, &poll, &degraded, now_ms);
+        let decisions = controller.analyze(&registry, &poll, &degraded, now);
         for (service, group, load) in controller.take_scraped() {
             reports.add_scraped(started.elapsed(), service, group, &load);
         }
@@ -190,7 +190,7 @@ fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
     let registry = operations.cluster.raft.registry();
     let queries = &operations.queries;
     match operations.monitor.analysis.lock().as_mut() {
-        Some(controller) => controller.due_queries(&registry, queries, wall_clock::now_ms()),
+        Some(controller) => controller.due_queries(&registry, queries, wall_clock::now()),
         None => Vec::new(),
     }
 }
@@ -208,7 +208,7 @@ async fn services_with_lagging_pollers(
 
     let recent = services.iter().filter_map(|name| {
         let newest = registry.service(name)?.history().next()?;
-        let age = Duration::from_millis(wall_clock::now_ms().abs_diff(newest.at_ms));
+        let age = wall_clock::now().abs_diff(newest.at);
         (age.as_secs() < seconds.into()).then(|| (name.clone(), newest.revision.0))
     });
     let (mut recent, revisions): (Vec<_>, Vec<_>) = recent.unzip();

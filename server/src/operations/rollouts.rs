@@ -34,7 +34,7 @@ impl Operations {
         request: StartRolloutRequest,
     ) -> Result<StartRolloutResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::start_rollout(request, client.identity(), wall_clock::now_ms())
+        let command = convert::start_rollout(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         for canary in &command.canaries {
             debug!(service = %canary.service, group = %canary.group, dry_run, "rollout requested");
@@ -71,7 +71,7 @@ impl Operations {
             &self.cluster.raft.registry(),
             started,
             &self.monitor.request_history(),
-            wall_clock::now_ms(),
+            wall_clock::now(),
         );
         let warnings = query_warnings.into_iter().chain(forecast.warnings);
 
@@ -100,7 +100,7 @@ impl Operations {
         request: UpdateRolloutRequest,
     ) -> Result<UpdateRolloutResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::update_rollout(request, client.identity(), wall_clock::now_ms())
+        let command = convert::update_rollout(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         debug!(service = %command.service, action = ?command.action, dry_run, "steering requested");
 

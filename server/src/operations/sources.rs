@@ -21,7 +21,7 @@ impl Operations {
     ) -> Result<SourceChange, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
         let command =
-            convert::allow_source(request, client, wall_clock::now_ms()).map_err(from_invalid)?;
+            convert::allow_source(request, client, wall_clock::now()).map_err(from_invalid)?;
         self.change_source(Command::AllowSource(command), dry_run)
             .await
     }
@@ -34,7 +34,7 @@ impl Operations {
     ) -> Result<SourceChange, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
         let command =
-            convert::remove_source(request, client, wall_clock::now_ms()).map_err(from_invalid)?;
+            convert::remove_source(request, client, wall_clock::now()).map_err(from_invalid)?;
         self.change_source(Command::RemoveSource(command), dry_run)
             .await
     }

@@ -20,6 +20,7 @@ use prost::Message as _;
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType,
 };
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::cluster_changes::ClusterChange;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Revision;
@@ -42,24 +43,24 @@ const STEPS_MAX: usize = 2 * MEMBERS_MAX;
 pub enum Change {
     /// Adds a replica without a vote (learner).
     Add {
-        id: u64,
+        id: ReplicaId,
         /// The address and disk id of the new replica.
         member: Member,
     },
     Promote {
-        id: u64,
+        id: ReplicaId,
         /// A voter that is removed by the same change.
-        replacing: Option<u64>,
+        replacing: Option<ReplicaId>,
     },
     /// Removes a member. Its data directory can never become a member again.
     Remove {
-        id: u64,
+        id: ReplicaId,
         /// Remove the member even if the others cannot form a quorum.
         force: bool,
     },
     /// Removes a member only if it has this disk id. So a repeated request does not remove a
     /// replica that has since been added with the same id.
-    RemoveDisk { id: u64, disk_id: u64 },
+    RemoveDisk { id: ReplicaId, disk_id: u64 },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,20 +83,20 @@ pub enum ChangeError {
     #[error(
         "replica {id} is a member already, with another data directory; if that one is lost, run `trimtab cluster readmit {id}`, else start the new replica with another id"
     )]
-    DiskMismatch { id: u64 },
+    DiskMismatch { id: ReplicaId },
     #[error(
         "replica {id} has the data directory of replica {other}; start it with its own empty one"
     )]
-    DiskTaken { id: u64, other: u64 },
+    DiskTaken { id: ReplicaId, other: ReplicaId },
     #[error("replica {id} was removed from this cluster; {}", readmit_steps(.id))]
-    DiskRemoved { id: u64 },
+    DiskRemoved { id: ReplicaId },
     #[error(
         "replica {other} has the address {address} already; start replica {id} with another one"
     )]
     AddressTaken {
-        id: u64,
+        id: ReplicaId,
         address: String,
-        other: u64,
+        other: ReplicaId,
     },
     #[error("{0}")]
     Invalid(String),
@@ -107,27 +108,27 @@ pub enum ChangeError {
     #[error(
         "replica {id} is not a member of this cluster; `trimtab cluster status` lists the members"
     )]
-    NotAMember { id: u64 },
+    NotAMember { id: ReplicaId },
     #[error(
         "replica {id} has a vote already; to remove another replica, use `trimtab cluster remove`"
     )]
-    AlreadyVoter { id: u64 },
+    AlreadyVoter { id: ReplicaId },
     #[error("replica {id} has no vote, so it cannot be replaced")]
-    NotAVoter { id: u64 },
+    NotAVoter { id: ReplicaId },
     #[error(
         "replica {id} is {behind} entries behind, at most {PROMOTE_LAG_MAX} are allowed; wait until it has caught up"
     )]
-    Behind { id: u64, behind: u64 },
+    Behind { id: ReplicaId, behind: u64 },
     /// The learner does not answer.
     #[error(
         "replica {id} does not answer; check that it runs and can be reached, then repeat the \
          command"
     )]
-    Unresponsive { id: u64 },
+    Unresponsive { id: ReplicaId },
     #[error("replica {id} has the last vote; a cluster needs one")]
-    LastVoter { id: u64 },
+    LastVoter { id: ReplicaId },
     #[error("replica {id} is the leader; run `trimtab cluster transfer` first")]
-    IsLeader { id: u64 },
+    IsLeader { id: ReplicaId },
     #[error(
         "only {reachable} of the {voters} remaining replicas with a vote can be reached, and {needed} are needed; start {} or remove them first, or the cluster is left without a quorum",
         list(unreachable)
@@ -136,7 +137,7 @@ pub enum ChangeError {
         voters: usize,
         reachable: usize,
         needed: usize,
-        unreachable: Vec<u64>,
+        unreachable: Vec<ReplicaId>,
     },
 }
 
@@ -148,15 +149,15 @@ pub enum LeaderTransferError {
         "replica {id} has no vote in this cluster, so it cannot lead; `trimtab cluster status` \
          lists the replicas"
     )]
-    NotAVoter { id: u64 },
+    NotAVoter { id: ReplicaId },
     #[error("no other replica has a vote; add one and promote it first")]
     NoSuccessor,
     #[error("{} did not become the leader within {} ms; `trimtab cluster status` shows if it can be reached and has caught up", .to.map_or("no other replica".to_owned(), |id| format!("replica {id}")), .after.as_millis())]
-    TimedOut { to: Option<u64>, after: Duration },
+    TimedOut { to: Option<ReplicaId>, after: Duration },
 }
 
-fn list(ids: &[u64]) -> String {
-    let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
+fn list(ids: &[ReplicaId]) -> String {
+    let ids: Vec<String> = ids.iter().map(ReplicaId::to_string).collect();
     match ids.len() {
         1 => format!("replica {}", ids.concat()),
         _ => format!("replicas {}", ids.join(", ")),
@@ -186,7 +187,7 @@ struct ConfChangeContext {
 pub(super) struct ConfChangeEntry {
     /// The part that Raft reads.
     pub(super) conf: ConfChangeV2,
-    pub(super) added: BTreeMap<u64, Member>,
+    pub(super) added: BTreeMap<ReplicaId, Member>,
     /// The record for the history. `None` for an entry by which Raft ends a joint configuration.
     pub(super) record: Option<Record>,
 }
@@ -195,14 +196,17 @@ impl ConfChangeEntry {
     /// Creates a change from its steps. With more than one step, Raft uses a joint configuration
     /// and ends it automatically.
     pub(super) fn new(
-        steps: &[(ConfChangeType, u64)],
-        added: BTreeMap<u64, Member>,
+        steps: &[(ConfChangeType, ReplicaId)],
+        added: BTreeMap<ReplicaId, Member>,
         record: Option<Record>,
     ) -> Self {
-        let context = ConfChangeContext { added, record };
+        let context = ConfChangeContext {
+ added: added.iter().map(|(id, member)| (id.0, member.clone())).collect(),
+ record: record.clone(),
+ };
         let changes = steps.iter().map(|(kind, id)| ConfChangeSingle {
             change_type: (*kind).into(),
-            node_id: *id,
+            node_id: id.0,
         });
         let conf = ConfChangeV2 {
             transition: ConfChangeTransition::Auto.into(),
@@ -210,7 +214,6 @@ impl ConfChangeEntry {
             context: context.encode_to_vec().into(),
         };
 
-        let ConfChangeContext { added, record } = context;
         Self {
             conf,
             added,
@@ -243,6 +246,7 @@ impl ConfChangeEntry {
 
         let ConfChangeContext { added, record } = ConfChangeContext::decode(conf.context.clone())
             .map_err(|error| malformed(error.to_string()))?;
+        let added: BTreeMap<_, _> = added.into_iter().map(|(id, member)| (ReplicaId(id), member)).collect();
         if let Some(violation) = added
             .iter()
             .find_map(|(id, member)| member_violation(*id, member))
@@ -250,10 +254,10 @@ impl ConfChangeEntry {
             return Err(malformed(violation));
         }
 
-        let is_added = |id: u64| {
+        let is_added = |id: ReplicaId| {
             conf.changes
                 .iter()
-                .any(|step| step.node_id == id && step.change_type() != ConfChangeType::RemoveNode)
+                .any(|step| step.node_id == id.0 && step.change_type() != ConfChangeType::RemoveNode)
         };
         if let Some(id) = added.keys().find(|id| !is_added(**id)) {
             return Err(malformed(format!("it does not add replica {id}")));
@@ -317,14 +321,14 @@ pub(super) fn check_voters(voters: usize) -> Result<(), ChangeError> {
 mod tests {
     use super::*;
 
-    fn added(id: u64, address: &str, disk_id: u64) -> BTreeMap<u64, Member> {
+    fn added(id: u64, address: &str, disk_id: u64) -> BTreeMap<ReplicaId, Member> {
         let address = address.to_owned();
-        BTreeMap::from([(id, Member { address, disk_id })])
+        BTreeMap::from([(ReplicaId(id), Member { address, disk_id })])
     }
 
     #[test]
     fn change_of_members_round_trip() {
-        let steps = [(ConfChangeType::AddLearnerNode, 4)];
+        let steps = [(ConfChangeType::AddLearnerNode, ReplicaId(4))];
         let change = ConfChangeEntry::new(&steps, added(4, "replica-4:1", 9), None);
         assert_eq!(ConfChangeEntry::from_bytes(&change.to_bytes()), Ok(change));
         // The entry with which Raft ends a joint configuration is empty.
@@ -334,7 +338,7 @@ mod tests {
 
     #[test]
     fn change_that_raft_would_not_check_is_refused() {
-        let learner = [(ConfChangeType::AddLearnerNode, 4)];
+        let learner = [(ConfChangeType::AddLearnerNode, ReplicaId(4))];
         let with = |mutate: fn(&mut ConfChangeV2)| {
             let mut change = ConfChangeEntry::new(&learner, BTreeMap::new(), None);
             mutate(&mut change.conf);
@@ -359,7 +363,7 @@ mod tests {
             voters: 3,
             reachable: 1,
             needed: 2,
-            unreachable: vec![2, 3],
+            unreachable: vec![ReplicaId(2), ReplicaId(3)],
         };
         let text = error.to_string();
         assert!(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use raft::{Config, ReadOnlyOption};
 
 use crate::raft::storage::records::Identity;
@@ -29,7 +30,7 @@ const APPLIED_PER_ROUND_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone)]
 pub struct ReplicaConfig {
-    pub id: u64,
+    pub id: ReplicaId,
     pub disk_id: u64,
     /// Identifies the proposals of this process: a random number that is generated at each start.
     pub incarnation: u64,
@@ -50,7 +51,7 @@ impl ReplicaConfig {
     /// every 10,000 entries that keeps the last 2,000.
     pub fn new(identity: Identity, incarnation: u64) -> Self {
         Self {
-            id: identity.replica_id,
+            id: identity.replica(),
             disk_id: identity.disk_id,
             incarnation,
             tick_interval: TICK_INTERVAL,
@@ -70,7 +71,7 @@ pub const fn ticks_in(duration: Duration) -> usize {
 /// The configuration of the `raft` crate for a replica that has applied entries up to `applied`.
 pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> Config {
     Config {
-        id: config.id,
+        id: config.id.0,
         election_tick: config.election_ticks,
         heartbeat_tick: config.heartbeat_ticks,
         applied,

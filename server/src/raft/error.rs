@@ -1,5 +1,6 @@
 //! Errors of writes and linearizable reads.
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rejection::Rejection;
 
 use super::entry::EntryError;
@@ -18,7 +19,7 @@ pub enum ProposeError {
         Some(id) => format!("; replica {id} is"),
         None => ", and no leader is known".to_owned(),
     })]
-    NotLeader { leader: Option<u64> },
+    NotLeader { leader: Option<ReplicaId> },
     /// No leader could be reached in time. Nothing was done.
     #[error("no quorum: {reason}")]
     Unavailable { reason: String },
@@ -67,7 +68,7 @@ pub enum FatalError {
     #[error(
         "replica {id} was removed from the cluster, so it has stopped. To bring it back, {}", readmit_steps(.id)
     )]
-    Removed { id: u64 },
+    Removed { id: ReplicaId },
     #[error("the snapshot of entry {index} cannot be used: {reason}")]
     Snapshot { index: u64, reason: String },
     #[error(
@@ -81,7 +82,7 @@ pub enum FatalError {
     #[error(
         "replica {id} has stopped: its committed entries, up to {commit}, contradict the log of the leader, replica {leader}. It may have the only copy of changes that the others lost. Keep it stopped, and first save its data: `trimtab snapshot save diverged.snap --data-dir DIR`. docs/guides/disaster-recovery.md says how to get the changes back. Then {REPLACE_REPLICA}"
     )]
-    Diverged { id: u64, commit: u64, leader: u64 },
+    Diverged { id: ReplicaId, commit: u64, leader: ReplicaId },
     #[error("{0}")]
     Storage(String),
     /// The Raft library refused its configuration or state.

@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::state::Registry;
@@ -93,8 +94,8 @@ impl Handle {
     }
 
     /// The id of this replica.
-    pub fn id(&self) -> u64 {
-        self.inner.identity.replica_id
+    pub fn id(&self) -> ReplicaId {
+        self.inner.identity.replica()
     }
 
     /// The id of this replica's data directory: a random number.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, HardState, Snapshot};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 
@@ -14,7 +15,7 @@ use crate::raft::storage::recovery::PersistedState;
 
 /// The first state of a founder: a snapshot at index 1, term 1, with all founders as voters and an
 /// empty registry. All founders have the same one, so their logs match from the start.
-pub fn bootstrap_state(initial_members: &BTreeMap<u64, Member>) -> PersistedState {
+pub fn bootstrap_state(initial_members: &BTreeMap<ReplicaId, Member>) -> PersistedState {
     let mut registry = Registry::new();
     registry.skip(Position { index: 1, term: 1 });
     bootstrap_state_with(initial_members, &registry, 0)
@@ -23,7 +24,7 @@ pub fn bootstrap_state(initial_members: &BTreeMap<u64, Member>) -> PersistedStat
 /// As [`bootstrap_state`], with the registry of a snapshot from the cluster `restored_from`, at its
 /// position.
 pub fn bootstrap_state_with(
-    initial_members: &BTreeMap<u64, Member>,
+    initial_members: &BTreeMap<ReplicaId, Member>,
     registry: &Registry,
     restored_from: u64,
 ) -> PersistedState {
@@ -31,7 +32,7 @@ pub fn bootstrap_state_with(
     let membership = Membership::new(initial_members, restored_from);
     let data = encode_state(&membership, registry);
     let voters = ConfState {
-        voters: initial_members.keys().copied().collect(),
+        voters: initial_members.keys().map(|id| id.0).collect(),
         ..ConfState::default()
     };
     PersistedState {

@@ -7,6 +7,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
+use trimtab_registry::replica::ReplicaId;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, StorageError};
@@ -30,7 +31,7 @@ pub struct Log {
     entries: VecDeque<Entry>,
     /// The index of the entry that added each member, by id. A member is never sent a snapshot from
     /// before that entry.
-    joined: BTreeMap<u64, u64>,
+    joined: BTreeMap<ReplicaId, u64>,
     /// A member needs a newer snapshot than the latest one. Set while the library reads the log.
     needs_newer_snapshot: Cell<bool>,
 }
@@ -74,7 +75,7 @@ impl Log {
     }
 
     /// Replaces the members. Each has the index of the entry that added it.
-    pub fn set_joined(&mut self, joined: impl Iterator<Item = (u64, u64)>) {
+    pub fn set_joined(&mut self, joined: impl Iterator<Item = (ReplicaId, u64)>) {
         self.joined = joined.collect();
     }
 
@@ -221,9 +222,9 @@ impl raft::Storage for Log {
         // The receiver would ignore a snapshot that does not name it as a member. A snapshot from
         // before the receiver was added may name a former owner of the same id. In both cases Raft
         // must wait until a newer snapshot is taken.
-        let joined = self.joined.get(&to).copied().unwrap_or(u64::MAX);
+        let joined = self.joined.get(&ReplicaId(to)).copied().unwrap_or(u64::MAX);
         let includes_receiver =
-            metadata.index >= joined && contains_member(metadata.get_conf_state(), to);
+            metadata.index >= joined && contains_member(metadata.get_conf_state(), ReplicaId(to));
 
         if metadata.index < request_index || !includes_receiver {
             self.needs_newer_snapshot.set(true);
@@ -281,7 +282,7 @@ mod tests {
         let base = LogPosition { index: 4, term: 1 };
         let entries = (5..=9).map(|index| entry(index, 2)).collect();
         let mut log = Log::new(HardState::default(), snapshot(6, 2), base, entries);
-        log.set_joined([(1, 1), (2, 1)].into_iter());
+        log.set_joined([(ReplicaId(1), 1), (ReplicaId(2), 1)].into_iter());
         log
     }
 
@@ -354,7 +355,7 @@ mod tests {
     fn snapshot_from_before_a_member_was_added_is_not_sent_to_it() {
         let mut log = log();
         // Another replica had its id before.
-        log.set_joined([(1, 1), (2, 7)].into_iter());
+        log.set_joined([(ReplicaId(1), 1), (ReplicaId(2), 7)].into_iter());
         let unavailable = StorageError::SnapshotTemporarilyUnavailable;
         assert!(!log.needs_newer_snapshot());
         assert_eq!(log.snapshot(0, 2), Err(unavailable.into()));

@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::ConfState;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::cluster_changes::ClusterChange;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 
 pub use crate::raft::transport::Member;
 
@@ -65,7 +67,7 @@ impl Record {
     pub(super) fn applied_at(self, revision: Revision) -> ClusterChange {
         ClusterChange {
             revision,
-            at_ms: self.at_ms,
+            at: Timestamp::from_millis(self.at_ms),
             description: self.description,
             author: Author {
                 actor: Actor::parse(&self.actor).unwrap_or_default(),
@@ -93,10 +95,10 @@ pub enum Sender {
 ///
 /// One other learner counts as a voter, because the replica may have stored its promotion without
 /// learning that it was committed.
-pub fn could_change_without(id: u64, roles: &ConfState) -> bool {
-    let may_be_promoted = roles.learners.iter().find(|learner| **learner != id);
+pub fn could_change_without(id: ReplicaId, roles: &ConfState) -> bool {
+    let may_be_promoted = roles.learners.iter().find(|learner| **learner != id.0);
     let voters = || roles.voters.iter().chain(may_be_promoted);
-    let other_voters = voters().filter(|voter| **voter != id).count();
+    let other_voters = voters().filter(|voter| **voter != id.0).count();
     other_voters > voters().count() / 2
 }
 
@@ -122,7 +124,7 @@ struct Removed {
 impl Membership {
     /// The founders. They are members from the first entry on. `restored_from` is the cluster whose
     /// snapshot they start with, or 0.
-    pub fn new(initial_members: &BTreeMap<u64, Member>, restored_from: u64) -> Self {
+    pub fn new(initial_members: &BTreeMap<ReplicaId, Member>, restored_from: u64) -> Self {
         let mut membership = Self {
             restored_from,
             ..Self::default()
@@ -138,12 +140,12 @@ impl Membership {
         self.restored_from
     }
 
-    pub fn get(&self, id: u64) -> Option<&Member> {
-        self.members.get(&id).map(|entry| &entry.member)
+    pub fn get(&self, id: ReplicaId) -> Option<&Member> {
+        self.members.get(&id.0).map(|entry| &entry.member)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &Member)> {
-        self.members.iter().map(|(id, entry)| (*id, &entry.member))
+    pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, &Member)> {
+        self.members.iter().map(|(id, entry)| (ReplicaId(*id), &entry.member))
     }
 
     pub fn len(&self) -> usize {
@@ -156,7 +158,7 @@ impl Membership {
     }
 
     /// Whether the member with this id has this disk.
-    pub fn has(&self, id: u64, disk_id: u64) -> bool {
+    pub fn has(&self, id: ReplicaId, disk_id: u64) -> bool {
         self.get(id).is_some_and(|member| member.disk_id == disk_id)
     }
 
@@ -169,7 +171,7 @@ impl Membership {
 
     /// Classifies the sender of a Raft message. Before the first snapshot no members are known, and
     /// every sender counts as one, because the leader could not send that snapshot otherwise.
-    pub fn sender(&self, id: u64, disk_id: u64) -> Sender {
+    pub fn sender(&self, id: ReplicaId, disk_id: u64) -> Sender {
         if self.is_empty() || self.has(id, disk_id) {
             Sender::Member
         } else if self.was_removed(disk_id) {
@@ -180,30 +182,30 @@ impl Membership {
     }
 
     /// Whether the member with this id was removed, and no other one has the id.
-    pub(super) fn is_former_member(&self, id: u64) -> bool {
-        self.get(id).is_none() && self.removed.iter().any(|removed| removed.id == id)
+    pub(super) fn is_former_member(&self, id: ReplicaId) -> bool {
+        self.get(id).is_none() && self.removed.iter().any(|removed| removed.id == id.0)
     }
 
     /// The address of the last removed member with this id.
-    pub fn former_address(&self, id: u64) -> Option<&str> {
-        let removed = self.removed.iter().rfind(|removed| removed.id == id)?;
+    pub fn former_address(&self, id: ReplicaId) -> Option<&str> {
+        let removed = self.removed.iter().rfind(|removed| removed.id == id.0)?;
         Some(&removed.address)
     }
 
     /// The index of the entry that added each member.
-    pub(super) fn since(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.members.iter().map(|(id, entry)| (*id, entry.since))
+    pub(super) fn since(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
+        self.members.iter().map(|(id, entry)| (ReplicaId(*id), entry.since))
     }
 
     /// Applies the entry at `index`: adds members, and removes those that Raft does not count in
     /// `conf` any more.
-    pub(super) fn apply(&mut self, index: u64, added: BTreeMap<u64, Member>, conf: &ConfState) {
+    pub(super) fn apply(&mut self, index: u64, added: BTreeMap<ReplicaId, Member>, conf: &ConfState) {
         for (id, member) in added {
             self.add(id, member, index);
         }
 
         let ids: Vec<u64> = self.members.keys().copied().collect();
-        for id in ids.into_iter().filter(|id| !contains_member(conf, *id)) {
+        for id in ids.into_iter().filter(|id| !contains_member(conf, ReplicaId(*id))) {
             if let Some(entry) = self.members.remove(&id) {
                 let Member { address, disk_id } = entry.member;
                 self.removed.push(Removed {
@@ -218,8 +220,8 @@ impl Membership {
         self.removed.drain(..excess);
     }
 
-    fn add(&mut self, id: u64, member: Member, since: u64) {
-        self.members.insert(id, MemberEntry { member, since });
+    fn add(&mut self, id: ReplicaId, member: Member, since: u64) {
+        self.members.insert(id.0, MemberEntry { member, since });
     }
 
     /// The contradiction between these members and those that Raft counts, if there is one.
@@ -227,7 +229,7 @@ impl Membership {
         if let Some(id) = all_ids(conf).find(|id| self.get(*id).is_none()) {
             return Some(format!("replica {id} has no address"));
         }
-        if let Some(id) = self.members.keys().find(|id| !contains_member(conf, **id)) {
+        if let Some(id) = self.members.keys().find(|id| !contains_member(conf, ReplicaId(**id))) {
             return Some(format!("replica {id} neither votes nor learns"));
         }
         self.iter()
@@ -255,8 +257,18 @@ impl Members {
         Self { membership, roles }
     }
 
-    pub fn is_learner(&self, id: u64) -> bool {
-        self.roles.learners.contains(&id)
+    pub fn is_learner(&self, id: ReplicaId) -> bool {
+        self.roles.learners.contains(&id.0)
+    }
+
+    /// Whether `id` is one of [`Self::voters`].
+    pub fn is_voter(&self, id: ReplicaId) -> bool {
+        self.roles.voters.contains(&id.0)
+    }
+
+    /// The voters in ascending order. In a joint configuration, these are the incoming voters.
+    pub fn voters(&self) -> impl Iterator<Item = ReplicaId> + Clone + '_ {
+        self.roles.voters.iter().copied().map(ReplicaId)
     }
 
     /// Whether the Raft configuration is joint.
@@ -266,8 +278,8 @@ impl Members {
 }
 
 /// Why this member is invalid, if it is.
-pub(super) fn member_violation(id: u64, member: &Member) -> Option<String> {
-    if id == 0 || member.disk_id == 0 {
+pub(super) fn member_violation(id: ReplicaId, member: &Member) -> Option<String> {
+    if id == ReplicaId::NONE || member.disk_id == 0 {
         return Some(format!(
             "replica {id} with data directory {:016x}: both are above 0",
             member.disk_id
@@ -280,13 +292,13 @@ pub(super) fn member_violation(id: u64, member: &Member) -> Option<String> {
 }
 
 /// Whether Raft counts this replica as a voter or learner, in the old or the new configuration.
-pub(super) fn contains_member(conf: &ConfState, id: u64) -> bool {
+pub(super) fn contains_member(conf: &ConfState, id: ReplicaId) -> bool {
     all_ids(conf).any(|member_id| member_id == id)
 }
 
-fn all_ids(conf: &ConfState) -> impl Iterator<Item = u64> + '_ {
+fn all_ids(conf: &ConfState) -> impl Iterator<Item = ReplicaId> + '_ {
     let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing];
-    lists.into_iter().flatten().copied()
+    lists.into_iter().flatten().copied().map(ReplicaId)
 }
 
 /// Why Raft would panic if it started with these members.
@@ -329,10 +341,10 @@ pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
 
 /// The id of the cluster: a hash (XXH3-64) of the founders' ids and disk ids. Never 0. Disk ids are
 /// random, so no two clusters have the same id.
-pub fn cluster_id(initial_members: &BTreeMap<u64, Member>) -> u64 {
+pub fn cluster_id(initial_members: &BTreeMap<ReplicaId, Member>) -> u64 {
     let mut bytes = Vec::with_capacity(initial_members.len() * 16);
     for (id, member) in initial_members {
-        bytes.extend_from_slice(&id.to_le_bytes());
+        bytes.extend_from_slice(&id.0.to_le_bytes());
         bytes.extend_from_slice(&member.disk_id.to_le_bytes());
     }
     trimtab_proto::checksum(&bytes).max(1)
@@ -349,8 +361,8 @@ mod tests {
         }
     }
 
-    fn initial_members(list: &[(u64, u64)]) -> BTreeMap<u64, Member> {
-        let members = list.iter().map(|(id, disk)| (*id, member(*disk)));
+    fn initial_members(list: &[(u64, u64)]) -> BTreeMap<ReplicaId, Member> {
+        let members = list.iter().map(|(id, disk)| (ReplicaId(*id), member(*disk)));
         members.collect()
     }
 
@@ -360,7 +372,7 @@ mod tests {
 
     #[test]
     fn members_could_change_without_a_replica_that_no_quorum_needs() {
-        let without_1 = |voters, learners| could_change_without(1, &conf(voters, learners));
+        let without_1 = |voters, learners| could_change_without(ReplicaId(1), &conf(voters, learners));
         assert!(without_1(&[1, 2, 3], &[]));
         assert!(without_1(&[2], &[1]));
         assert!(without_1(&[2, 3], &[1]));
@@ -380,7 +392,7 @@ mod tests {
         assert_ne!(one, of(&[(1, 7)]));
         let mut moved = initial_members(&[(1, 7), (2, 8)]);
         moved.insert(
-            2,
+            ReplicaId(2),
             Member {
                 address: "elsewhere:1".to_owned(),
                 disk_id: 8,
@@ -394,19 +406,19 @@ mod tests {
         let mut membership = Membership::new(&initial_members(&[(1, 11), (2, 12)]), 0);
         membership.apply(5, BTreeMap::new(), &conf(&[1], &[]));
         assert!(membership.was_removed(12));
-        assert!(membership.is_former_member(2));
+        assert!(membership.is_former_member(ReplicaId(2)));
         membership.apply(6, initial_members(&[(2, 22)]), &conf(&[1], &[2]));
-        assert!(membership.has(2, 22));
-        assert!(!membership.has(2, 12));
+        assert!(membership.has(ReplicaId(2), 22));
+        assert!(!membership.has(ReplicaId(2), 12));
         assert!(membership.was_removed(12));
-        assert!(!membership.is_former_member(2));
-        assert_eq!(membership.sender(2, 22), Sender::Member);
-        assert_eq!(membership.sender(2, 12), Sender::Removed);
-        assert_eq!(membership.sender(2, 32), Sender::Unknown);
-        assert_eq!(membership.sender(3, 13), Sender::Unknown);
-        assert_eq!(Membership::default().sender(3, 13), Sender::Member);
+        assert!(!membership.is_former_member(ReplicaId(2)));
+        assert_eq!(membership.sender(ReplicaId(2), 22), Sender::Member);
+        assert_eq!(membership.sender(ReplicaId(2), 12), Sender::Removed);
+        assert_eq!(membership.sender(ReplicaId(2), 32), Sender::Unknown);
+        assert_eq!(membership.sender(ReplicaId(3), 13), Sender::Unknown);
+        assert_eq!(Membership::default().sender(ReplicaId(3), 13), Sender::Member);
         let since: Vec<_> = membership.since().collect();
-        assert_eq!(since, [(1, 1), (2, 6)]);
+        assert_eq!(since, [(ReplicaId(1), 1), (ReplicaId(2), 6)]);
     }
 
     #[test]

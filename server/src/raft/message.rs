@@ -1,6 +1,7 @@
 //! Checks the Raft messages of other replicas: the `raft` crate panics on unknown enum values,
 //! missing entries and gaps.
 
+use trimtab_registry::replica::ReplicaId;
 use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -20,23 +21,23 @@ pub enum MessageError {
         "the message is for replica {found} of cluster {found_cluster:016x}, this is replica {expected} of cluster {expected_cluster:016x}; check which addresses the replicas were started with"
     )]
     Misdirected {
-        found: u64,
+        found: ReplicaId,
         found_cluster: u64,
-        expected: u64,
+        expected: ReplicaId,
         expected_cluster: u64,
     },
     #[error(
         "the message is for replica {id} with data directory {found:016x}, this one has {expected:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {id}`"
     )]
-    DiskMismatch { id: u64, found: u64, expected: u64 },
+    DiskMismatch { id: ReplicaId, found: u64, expected: u64 },
     #[error(
         "replica {from} is not another member of this cluster, as far as this replica and the members that it knows can tell"
     )]
-    NotAMember { from: u64 },
+    NotAMember { from: ReplicaId },
     #[error(
         "replica {from} is known with another data directory than {disk_id:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {from}`"
     )]
-    SenderDiskMismatch { from: u64, disk_id: u64 },
+    SenderDiskMismatch { from: ReplicaId, disk_id: u64 },
     #[error("message type {found} is not one that replicas send each other")]
     Kind { found: i32 },
     #[error("entry {index} has type {found}, which this version does not know")]
@@ -46,7 +47,7 @@ pub enum MessageError {
     #[error("{kind} from replica {from} is malformed: {rule}")]
     Malformed {
         kind: &'static str,
-        from: u64,
+        from: ReplicaId,
         rule: String,
     },
 }
@@ -55,7 +56,7 @@ pub enum MessageError {
 pub fn decode(bytes: Bytes) -> Result<Message, MessageError> {
     let message = Message::decode(bytes).map_err(|error| MessageError::Malformed {
         kind: "a message",
-        from: 0,
+        from: ReplicaId::NONE,
         rule: error.to_string(),
     })?;
     check(&message)?;
@@ -127,7 +128,7 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
         None => Ok(()),
         Some(rule) => Err(MessageError::Malformed {
             kind: kind_name(kind),
-            from: message.from,
+            from: ReplicaId(message.from),
             rule,
         }),
     }
@@ -205,7 +206,7 @@ fn snapshot_violation(message: &Message) -> Option<String> {
     if let Some(violation) = conf_state_violation(members) {
         return Some(format!("the snapshot {violation}"));
     }
-    (!contains_member(members, message.to)).then(|| "the snapshot names its receiver".to_owned())
+    (!contains_member(members, ReplicaId(message.to))).then(|| "the snapshot names its receiver".to_owned())
 }
 
 fn kind_name(kind: MessageType) -> &'static str {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
 use raft::{INVALID_ID, RawNode, Ready, SnapshotStatus, StateRole};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 
@@ -282,8 +283,8 @@ impl Replica {
 
     /// Refuses a message with an impossible sender or term, and records that a member is active.
     fn check_sender(&mut self, disk_id: u64, message: &Message) -> Result<(), MessageError> {
-        let from = message.from;
-        if from == INVALID_ID || from == self.id() {
+        let from = ReplicaId(message.from);
+        if from == ReplicaId::NONE || from == self.id() {
             return Err(MessageError::NotAMember { from });
         }
         if message.term.saturating_sub(self.term()) > TERM_STEP_MAX {
@@ -332,7 +333,7 @@ impl Replica {
         if commands.is_empty() {
             return Ok(());
         }
-        if self.leader_id() == INVALID_ID || self.node.raft.lead_transferee.is_some() {
+        if self.leader_id() == ReplicaId::NONE || self.node.raft.lead_transferee.is_some() {
             return Err(ProposalDropped::NoLeader);
         }
 
@@ -347,7 +348,7 @@ impl Replica {
 
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
-        message.from = self.id();
+        message.from = self.id().0;
         message.set_entries(entries);
         self.node.step(message).map_err(|_| ProposalDropped::Full)
     }
@@ -375,23 +376,23 @@ impl Replica {
     pub fn can_read(&self) -> bool {
         match self.role() {
             Role::Leader => self.node.raft.commit_to_current_term(),
-            Role::Follower => self.leader_id() != INVALID_ID,
+            Role::Follower => self.leader_id() != ReplicaId::NONE,
             Role::Candidate => false,
         }
     }
 
-    pub fn report_unreachable(&mut self, peer: u64) {
+    pub fn report_unreachable(&mut self, peer: ReplicaId) {
         self.peer_activity.message_lost(peer);
-        self.node.report_unreachable(peer);
+        self.node.report_unreachable(peer.0);
     }
 
-    pub fn report_snapshot(&mut self, peer: u64, arrived: bool) {
+    pub fn report_snapshot(&mut self, peer: ReplicaId, arrived: bool) {
         let status = if arrived {
             SnapshotStatus::Finish
         } else {
             SnapshotStatus::Failure
         };
-        self.node.report_snapshot(peer, status);
+        self.node.report_snapshot(peer.0, status);
     }
 
     /// The message by which a leader that must stop makes its successor start an election at once.
@@ -403,8 +404,8 @@ impl Replica {
 
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgTimeoutNow);
-        message.from = self.id();
-        message.to = self.successor()?;
+        message.from = self.id().0;
+        message.to = self.successor()?.0;
         message.term = self.term();
         Some(message)
     }
@@ -414,8 +415,8 @@ impl Replica {
         &self.registry
     }
 
-    pub fn id(&self) -> u64 {
-        self.node.raft.id
+    pub fn id(&self) -> ReplicaId {
+        ReplicaId(self.node.raft.id)
     }
 
     pub fn role(&self) -> Role {
@@ -427,20 +428,20 @@ impl Replica {
     }
 
     /// The id of the current leader, which may be this replica. 0 if none is known.
-    pub fn leader_id(&self) -> u64 {
-        let leader = self.node.raft.leader_id;
+    pub fn leader_id(&self) -> ReplicaId {
+        let leader = ReplicaId(self.node.raft.leader_id);
         // Raft makes a voter forget a silent leader when the voter starts an election. A learner
         // starts none and would keep the leader for ever, so the leader's activity decides there.
         let is_kept_current = self.node.raft.promotable() || leader == self.id();
         if is_kept_current || self.peer_activity.is_active(leader) {
             leader
         } else {
-            INVALID_ID
+            ReplicaId::NONE
         }
     }
 
     /// The members that answered this leader recently. Empty if this replica does not lead.
-    pub fn followers(&self) -> Vec<u64> {
+    pub fn followers(&self) -> Vec<ReplicaId> {
         if self.role() != Role::Leader {
             return Vec::new();
         }
@@ -507,7 +508,7 @@ fn is_vote_request(kind: MessageType) -> bool {
 struct RoleState {
     role: Role,
     term: u64,
-    leader_id: u64,
+    leader_id: ReplicaId,
     is_caught_up_leader: bool,
 }
 
@@ -524,7 +525,7 @@ fn role_state(node: &RawNode<Log>) -> RoleState {
     RoleState {
         role: role_of(raft.state),
         term: raft.term,
-        leader_id: raft.leader_id,
+        leader_id: ReplicaId(raft.leader_id),
         is_caught_up_leader: false,
     }
 }

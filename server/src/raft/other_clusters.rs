@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::RaftRequest;
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::service::Service;
@@ -17,11 +18,11 @@ const RECENT_WINDOW: Duration = Duration::from_secs(60);
 /// A member of another cluster that sends Raft messages to this replica.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct OtherMember {
-    pub id: u64,
+    pub id: ReplicaId,
     pub cluster_id: u64,
     pub address: String,
     /// The id of this replica in that cluster.
-    pub receiver: u64,
+    pub receiver: ReplicaId,
 }
 
 impl OtherMember {
@@ -35,10 +36,10 @@ impl OtherMember {
             && address.chars().all(is_allowed);
 
         is_address.then(|| Self {
-            id: request.from_replica,
+            id: ReplicaId(request.from_replica),
             cluster_id: request.cluster_id,
             address: address.to_owned(),
-            receiver: request.to_replica,
+            receiver: ReplicaId(request.to_replica),
         })
     }
 }

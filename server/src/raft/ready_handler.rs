@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::HardState;
 use tokio::sync::watch;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use super::config::ReplicaConfig;
@@ -89,7 +90,7 @@ pub struct ReadyHandler<S, O, C> {
     /// reads are requested at once.
     could_read: bool,
     /// The leader at the last change of the role, to log when it changes.
-    leader_id: u64,
+    leader_id: ReplicaId,
     /// Remaining ticks to find a successor. `None` unless the replica is stopping.
     ticks_until_stop: Option<u32>,
     ticks_to_file_check: u32,
@@ -141,7 +142,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             caught_up: false,
             was_stalled: false,
             could_read: false,
-            leader_id: 0,
+            leader_id: ReplicaId::NONE,
             ticks_until_stop: None,
             ticks_to_file_check: FILE_CHECK_TICKS,
         };
@@ -410,7 +411,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         match reason {
             ProposalDropped::NoLeader => {
                 let leader = self.replica.leader_id();
-                let is_other = leader != 0 && leader != self.replica.id();
+                let is_other = leader != ReplicaId::NONE && leader != self.replica.id();
                 ProposeError::NotLeader {
                     leader: is_other.then_some(leader),
                 }

@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
+
 /// How long a removed replica waits for voters that do not answer, after the first one has
 /// confirmed the removal. They may be gone for good.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -15,19 +17,19 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemovalNotice {
     /// The replica that answered.
-    pub from: u64,
+    pub from: ReplicaId,
     /// The index of the last entry that the answering replica has applied.
     pub applied: u64,
     /// The voters after that entry, with their addresses.
-    pub voters: BTreeMap<u64, String>,
+    pub voters: BTreeMap<ReplicaId, String>,
 }
 
 /// The confirmations that a removed replica got. Times count from any fixed moment.
 #[derive(Debug, Default)]
 pub struct RemovalConfirmations {
-    confirmed_by: BTreeSet<u64>,
+    confirmed_by: BTreeSet<ReplicaId>,
     /// The newest known voters, with their addresses.
-    voters: BTreeMap<u64, String>,
+    voters: BTreeMap<ReplicaId, String>,
     /// The index of the log at which `voters` were known.
     voters_index: u64,
     /// The time of the first confirmation.
@@ -36,7 +38,7 @@ pub struct RemovalConfirmations {
 
 impl RemovalConfirmations {
     /// Replicas to ask, besides the members that this replica knows.
-    pub fn voters(&self) -> &BTreeMap<u64, String> {
+    pub fn voters(&self) -> &BTreeMap<ReplicaId, String> {
         &self.voters
     }
 
@@ -69,9 +71,9 @@ mod tests {
     use super::*;
 
     fn notice(from: u64, applied: u64, voters: &[u64]) -> RemovalNotice {
-        let voters = voters.iter().map(|id| (*id, format!("replica-{id}:1")));
+        let voters = voters.iter().map(|id| (ReplicaId(*id), format!("replica-{id}:1")));
         RemovalNotice {
-            from,
+            from: ReplicaId(from),
             applied,
             voters: voters.collect(),
         }

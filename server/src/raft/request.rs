@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raft::eraftpb::Message;
 use tokio::sync::oneshot;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
@@ -108,7 +109,7 @@ pub enum Input {
     Change(Change, Record, Reply<Option<u64>>),
     /// Transfers the leadership to this replica, or to any. Answered when the transfer has begun.
     TransferLeadership(
-        Option<u64>,
+        Option<ReplicaId>,
         oneshot::Sender<Result<(), LeaderTransferError>>,
     ),
     /// Whether messages to a peer arrived.

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
+
 /// A replica serves for this time after it was current. An election takes less.
 const GRACE: Duration = Duration::from_secs(2);
 
@@ -22,7 +24,7 @@ pub enum Serving {
     #[default]
     Yes,
     /// Clients must use another replica. The current replicas follow this leader.
-    No { leader: u64 },
+    No { leader: ReplicaId },
 }
 
 /// Observations of this replica and the others. All times count from one instant.
@@ -31,7 +33,7 @@ pub struct ServingCheck {
     /// The end of the grace period. `None` while this replica is current.
     grace_deadline: Option<Duration>,
     /// When another replica was last current, and its leader.
-    other: Option<(Duration, u64)>,
+    other: Option<(Duration, ReplicaId)>,
 }
 
 impl ServingCheck {
@@ -47,7 +49,7 @@ impl ServingCheck {
     }
 
     /// Records that another replica is current, with a leader that is not this replica.
-    pub fn record_current_peer(&mut self, now: Duration, leader: u64) {
+    pub fn record_current_peer(&mut self, now: Duration, leader: ReplicaId) {
         self.other = Some((now, leader));
     }
 
@@ -70,10 +72,10 @@ mod tests {
         assert!(!check.observe(at(11), false, false));
         assert!(check.observe(at(12), false, false));
         assert_eq!(check.serving(at(12)), Serving::Yes);
-        check.record_current_peer(at(12), 3);
-        assert_eq!(check.serving(at(13)), Serving::No { leader: 3 });
+        check.record_current_peer(at(12), ReplicaId(3));
+        assert_eq!(check.serving(at(13)), Serving::No { leader: ReplicaId(3) });
         assert_eq!(check.serving(at(14)), Serving::Yes);
-        check.record_current_peer(at(15), 3);
+        check.record_current_peer(at(15), ReplicaId(3));
         check.observe(at(15), true, false);
         assert_eq!(check.serving(at(15)), Serving::Yes);
     }

@@ -9,6 +9,7 @@ use std::sync::mpsc::{TrySendError, sync_channel};
 use std::thread;
 use std::time::Instant;
 
+use trimtab_registry::replica::ReplicaId;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -51,7 +52,7 @@ pub enum StartError {
     #[error("the log cannot be used: {0}; run the version that wrote it")]
     Log(#[from] MessageError),
     #[error("replica {id} cannot start: its data directory belongs to no cluster yet")]
-    NotBootstrapped { id: u64 },
+    NotBootstrapped { id: ReplicaId },
     #[error("{reason}. It does not start from this directory while {} exists", .file.display())]
     Diverged { reason: String, file: PathBuf },
     #[error("cannot start the Raft thread: {0}")]
@@ -74,7 +75,7 @@ pub fn start<O: ApplyListener + Send + 'static>(
 
     let identity = storage.identity();
     let saved = storage.load()?.ok_or(StartError::NotBootstrapped {
-        id: identity.replica_id,
+        id: identity.replica(),
     })?;
     message::check_entries(&saved)?;
 
@@ -161,7 +162,7 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
 
     raft_loop.status.send_modify(|status| {
         status.role = Role::Follower;
-        status.leader_id = 0;
+        status.leader_id = ReplicaId::NONE;
         status.is_caught_up_leader = false;
         status.fatal = fatal;
     });
@@ -173,7 +174,7 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
 /// state.
 pub fn bootstrap(
     storage: &mut Storage,
-    initial_members: &BTreeMap<u64, Member>,
+    initial_members: &BTreeMap<ReplicaId, Member>,
 ) -> Result<(), StartError> {
     initialize(
         storage,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use trimtab_registry::replica::ReplicaId;
+
 use super::membership::Members;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,22 +18,22 @@ pub enum Role {
 /// The state of a replica after its last round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsensusStatus {
-    pub id: u64,
+    pub id: ReplicaId,
     pub role: Role,
     pub term: u64,
     /// The current leader, which may be this replica. 0 if none is known. A leader that has lost
     /// its quorum, or a follower that has lost its leader, shows 0 after an election timeout.
-    pub leader_id: u64,
+    pub leader_id: ReplicaId,
     /// Members that answered this leader within two election timeouts. Empty on other replicas.
-    pub followers: Vec<u64>,
+    pub followers: Vec<ReplicaId>,
     /// Members that lack committed entries, and have stored none for 10 seconds. Empty on other
     /// replicas.
-    pub stuck_followers: Vec<u64>,
+    pub stuck_followers: Vec<ReplicaId>,
     /// The leader has more entries, and this replica has stored none for an election timeout.
     pub is_stuck: bool,
     /// The leader whose log contradicted the committed entries of this replica within the last
     /// minute.
-    pub contradicted_by: Option<u64>,
+    pub contradicted_by: Option<ReplicaId>,
     /// This replica leads and has applied everything that was committed before its term.
     pub is_caught_up_leader: bool,
     /// The last index known to be committed.
@@ -75,8 +77,8 @@ impl ConsensusStatus {
     }
 
     /// The current leader, if one is known.
-    pub fn leader(&self) -> Option<u64> {
-        let is_known = self.leader_id != 0 && self.fatal.is_none();
+    pub fn leader(&self) -> Option<ReplicaId> {
+        let is_known = self.leader_id != ReplicaId::NONE && self.fatal.is_none();
         is_known.then_some(self.leader_id)
     }
 }

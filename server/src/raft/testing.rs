@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{Command, Register};
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::text::Identity;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::membership::{Member, Membership};
 
@@ -29,19 +31,19 @@ pub(crate) fn register(service: &str, instance: &str) -> Command {
             registered_by: Identity::default(),
         },
         ttl: Ttl::default(),
-        at_ms: 1_700_000_000_000,
+        at: Timestamp::from_millis(1_700_000_000_000),
         known_route: None,
         started: None,
     })
 }
 
 /// Founders 1 to `size`, each on a data directory of its own.
-pub(super) fn initial_members(size: u64) -> BTreeMap<u64, Member> {
+pub(super) fn initial_members(size: u64) -> BTreeMap<ReplicaId, Member> {
     let member = |id: u64| Member {
         address: format!("replica-{id}:1"),
         disk_id: 10 + id,
     };
-    (1..=size).map(|id| (id, member(id))).collect()
+    (1..=size).map(|id| (ReplicaId(id), member(id))).collect()
 }
 
 pub(super) fn initial_membership(size: u64) -> Membership {

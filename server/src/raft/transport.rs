@@ -13,6 +13,7 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 use tonic::transport::{Channel, Endpoint};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{
     ForwardKeepalivesRequest, ForwardKeepalivesResponse, IdentifyResponse,
@@ -66,12 +67,12 @@ const FORWARD_KEEPALIVES_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Report {
     /// Messages to this peer were lost.
-    Unreachable(u64),
+    Unreachable(ReplicaId),
     /// The process of this peer has ended: nothing listens at its address any more. The report may
     /// be wrong or late.
-    ProcessExited(u64),
+    ProcessExited(ReplicaId),
     /// The transfer of a snapshot to this peer has ended.
-    SnapshotFinished { peer: u64, arrived: bool },
+    SnapshotFinished { peer: ReplicaId, arrived: bool },
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -87,7 +88,7 @@ pub struct Member {
 /// This replica, as the others know it.
 #[derive(Clone, Debug)]
 pub struct LocalReplica {
-    pub id: u64,
+    pub id: ReplicaId,
     pub cluster_id: u64,
     /// The address and disk id of this replica.
     pub contact: Member,
@@ -118,7 +119,7 @@ struct Inner {
 /// One other replica.
 #[derive(Clone, Debug)]
 struct Peer {
-    id: u64,
+    id: ReplicaId,
     contact: Member,
     /// The client that carries only the stream of Raft messages.
     raft: PeerClient<Channel>,
@@ -142,7 +143,7 @@ impl Peers {
     /// messages use `raft_runtime`, and all else the current one.
     pub fn new(
         local: LocalReplica,
-        addresses: BTreeMap<u64, String>,
+        addresses: BTreeMap<ReplicaId, String>,
         raft_runtime: Runtime,
     ) -> Result<Self, PeerError> {
         let runtime = Runtime::try_current().map_err(|_| PeerError::NoRuntime)?;
@@ -168,7 +169,7 @@ impl Peers {
     }
 
     /// Replaces the members. This replica may be among them. Does not connect yet.
-    pub fn set_members(&self, members: impl Iterator<Item = (u64, Member)>) {
+    pub fn set_members(&self, members: impl Iterator<Item = (ReplicaId, Member)>) {
         let mut address_book = self.write();
         let mut before = std::mem::take(&mut address_book.members);
         for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.local.id) {
@@ -203,7 +204,7 @@ impl Peers {
 
     /// Records the address that a replica has announced. It is a member that has moved, or a
     /// replica that is not known yet.
-    pub fn learn_address(&self, id: u64, contact: Member, reply_to: ReplyTo) {
+    pub fn learn_address(&self, id: ReplicaId, contact: Member, reply_to: ReplyTo) {
         let is_local =
             id == self.inner.local.id || contact.disk_id == self.inner.local.contact.disk_id;
         let update =
@@ -227,7 +228,7 @@ impl Peers {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
-                tracing::info!(peer = id, address = contact.address, "a member is here");
+                tracing::info!(peer = id.0, address = contact.address, "a member is here");
                 address_book.non_members.remove(&id);
                 address_book.announced.insert(id, contact);
                 address_book.members.insert(id, peer);
@@ -236,7 +237,7 @@ impl Peers {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
-                tracing::info!(peer = id, address = contact.address, "a replica is here");
+                tracing::info!(peer = id.0, address = contact.address, "a replica is here");
                 if address_book.non_members.len() >= NON_MEMBERS_MAX {
                     address_book.non_members.pop_first();
                 }
@@ -247,21 +248,21 @@ impl Peers {
         self.inner.changes.fetch_add(1, Ordering::Release);
     }
 
-    pub fn ids(&self) -> Vec<u64> {
+    pub fn ids(&self) -> Vec<ReplicaId> {
         self.read().members.keys().copied().collect()
     }
 
     /// Whether the configuration has an address of this replica.
-    pub fn is_configured(&self, id: u64) -> bool {
+    pub fn is_configured(&self, id: ReplicaId) -> bool {
         self.read().configured.contains_key(&id)
     }
 
     /// The address of a replica in the configuration.
-    pub fn configured_address(&self, id: u64) -> Option<String> {
+    pub fn configured_address(&self, id: ReplicaId) -> Option<String> {
         self.read().configured.get(&id).cloned()
     }
 
-    pub fn address(&self, id: u64) -> Option<String> {
+    pub fn address(&self, id: ReplicaId) -> Option<String> {
         self.read()
             .members
             .get(&id)
@@ -269,7 +270,7 @@ impl Peers {
     }
 
     /// The connection to another member, for its other services.
-    pub fn channel(&self, id: u64) -> Result<Channel, PeerError> {
+    pub fn channel(&self, id: ReplicaId) -> Result<Channel, PeerError> {
         Ok(self.peer(id)?.channel)
     }
 
@@ -296,7 +297,7 @@ impl Peers {
     /// Forwards keepalives to the leader. The cluster id is filled in.
     pub async fn forward_keepalives(
         &self,
-        id: u64,
+        id: ReplicaId,
         request: ForwardKeepalivesRequest,
     ) -> Result<ForwardKeepalivesResponse, PeerError> {
         let peer = self.peer(id)?;
@@ -316,7 +317,7 @@ impl Peers {
     }
 
     /// Asks another member for its identity, and what it knows of this replica.
-    pub async fn identify(&self, id: u64) -> Result<IdentifyResponse, PeerError> {
+    pub async fn identify(&self, id: ReplicaId) -> Result<IdentifyResponse, PeerError> {
         let peer = self.peer(id)?;
         let local = &self.inner.local;
         identify(
@@ -329,7 +330,7 @@ impl Peers {
         .await
     }
 
-    fn peer(&self, id: u64) -> Result<Peer, PeerError> {
+    fn peer(&self, id: ReplicaId) -> Result<Peer, PeerError> {
         self.read()
             .members
             .get(&id)
@@ -338,7 +339,7 @@ impl Peers {
     }
 
     /// The peer with this id that sent the last message, or else the member.
-    fn recipient(&self, id: u64) -> Option<Peer> {
+    fn recipient(&self, id: ReplicaId) -> Option<Peer> {
         let address_book = self.read();
         let peer = address_book
             .non_members
@@ -362,7 +363,7 @@ impl Peers {
 
 impl Inner {
     /// `None`, with a log line, if the address is invalid.
-    fn open(&self, id: u64, contact: Member) -> Option<Peer> {
+    fn open(&self, id: ReplicaId, contact: Member) -> Option<Peer> {
         let endpoint = match endpoint(id, &contact.address) {
             Ok(endpoint) => endpoint,
             Err(error) => {
@@ -387,14 +388,14 @@ impl Inner {
     }
 }
 
-fn endpoint(id: u64, address: &str) -> Result<Endpoint, PeerError> {
+fn endpoint(id: ReplicaId, address: &str) -> Result<Endpoint, PeerError> {
     Ok(endpoint_without_pings(id, address)?
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true))
 }
 
-fn endpoint_without_pings(id: u64, address: &str) -> Result<Endpoint, PeerError> {
+fn endpoint_without_pings(id: ReplicaId, address: &str) -> Result<Endpoint, PeerError> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| PeerError::Address {
             id,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use raft::eraftpb::{Entry, HardState, Snapshot, SnapshotMetadata};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::message::check_entries;
 use trimtab_server::raft::storage::records::Identity;
 use trimtab_server::raft::storage::store::{Round, Storage};
@@ -62,7 +63,7 @@ fn run(input: &[u8]) -> Option<()> {
 }
 
 fn open(disk: &Disk) -> Option<Storage> {
-    let identity = Identity::without_cluster(1, 1);
+    let identity = Identity::without_cluster(ReplicaId(1), 1);
     Storage::open_on("data".as_ref(), disk.attach(), 4 * SECTOR_BYTES, identity).ok()
 }
 

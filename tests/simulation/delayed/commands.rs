@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::str::FromStr;
+use std::time::Duration;
 
 use trimtab_registry::command::*;
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Status, Ttl};
@@ -10,6 +11,7 @@ use trimtab_registry::rollout::{self, Cause, Finding, Move, Plan};
 use trimtab_registry::source::SourceNamespace;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
+use trimtab_registry::timestamp::Timestamp;
 
 /// A change to a service with the groups v1 and v2, each with one instance of the same name.
 /// Instance commands apply to v1, and release commands to v2.
@@ -64,11 +66,11 @@ impl Action {
                 status: spec("v1", is_ready).status,
                 reason: change.reason,
                 sequence: now.index as u32,
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
             }),
             Self::Deregister => Command::Deregister(Deregister {
                 lease: lease(registry),
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
                 identity: Identity::default(),
                 exit_code: None,
             }),
@@ -102,7 +104,7 @@ impl Action {
                 service,
                 group: name("v2"),
                 predecessors: false,
-                end_streams_after_ms: 0,
+                end_streams_after: Duration::ZERO,
                 expected: None,
                 change,
             }),
@@ -144,7 +146,7 @@ impl Action {
                 to: Move::Hold,
                 finding: Finding::new(Cause::Analysis, "no data"),
                 checkpoint: Default::default(),
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
             }),
             Self::Confirm => Command::ConfirmNotification(ConfirmNotification {
                 id: rollout().id,
@@ -167,7 +169,7 @@ impl Action {
                 remove: if exists { vec![] } else { vec![pod().id] },
                 known: None,
                 identity: Identity::default(),
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
             }),
             Self::RemoveSource => Command::RemoveSource(RemoveSource {
                 namespace: None,
@@ -229,7 +231,7 @@ fn register(registry: &Registry, group: &str, is_ready: bool) -> Register {
         service: service(),
         instance: spec(group, is_ready),
         ttl: Ttl::from_millis(600_000).expect("in range"),
-        at_ms: 0,
+        at: Timestamp::UNIX_EPOCH,
         known_route: None,
         started: Some(registry.applied().revision()),
     }

@@ -1,5 +1,6 @@
 //! A disk that blocks the Raft thread. The other threads of the replica continue.
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::error::FatalError;
 use trimtab_server::raft::serving::Serving;
 
@@ -24,13 +25,13 @@ impl Host {
     }
 
     /// The leader, if this replica is current.
-    pub(crate) fn leader_if_current(&self) -> Option<u64> {
+    pub(crate) fn leader_if_current(&self) -> Option<ReplicaId> {
         let works = !self.is_blocked() && !self.is_halted && !self.replica().is_stuck();
-        (works && self.is_caught_up && self.leader_id != 0).then_some(self.leader_id)
+        (works && self.is_caught_up && self.leader_id != ReplicaId::NONE).then_some(self.leader_id)
     }
 
     /// `leader_of_others` is what the other replicas would answer.
-    pub(crate) fn check_serving(&mut self, leader_of_others: Option<u64>) {
+    pub(crate) fn check_serving(&mut self, leader_of_others: Option<ReplicaId>) {
         let is_unnoticed =
             self.is_blocked() && self.setup.planted == Some(PlantedBug::BlockedDiskUnnoticed);
         let is_current = self.leader_if_current().is_some() || is_unnoticed;

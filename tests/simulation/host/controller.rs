@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::LoadResponse;
@@ -10,6 +11,7 @@ use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::{Controller, Decision, TICK};
 use trimtab_server::callers::reports::totals::Subject;
 use trimtab_server::raft::entry::encode_command;
@@ -41,7 +43,7 @@ struct Polling {
     /// The term and the registry of the tick.
     term: u64,
     registry: Registry,
-    waits_for: BTreeSet<u64>,
+    waits_for: BTreeSet<ReplicaId>,
     poll: Poll,
 }
 
@@ -101,7 +103,7 @@ impl Host {
     }
 
     /// Handles the answer of a replica to a poll.
-    pub(super) fn polled(&mut self, id: u64, replica: u64, totals: LoadResponse) {
+    pub(super) fn polled(&mut self, id: u64, replica: ReplicaId, totals: LoadResponse) {
         let polling = self.rollouts.polling.as_mut();
         let Some(polling) = polling.filter(|polling| polling.id == id) else {
             return;
@@ -131,7 +133,7 @@ impl Host {
             &polling.registry,
             &polling.poll,
             &Default::default(),
-            self.now,
+            Timestamp::from_millis(self.now),
         ) {
             match decision {
                 Decision::Move(command) => self.done.moves.push(DecidedMove {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::error::FatalError;
 use trimtab_server::raft::membership::{Membership, Sender, could_change_without};
 use trimtab_server::raft::message;
@@ -32,17 +33,17 @@ const RESPONSE_TIMEOUT: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     pub(super) messages: Vec<(u64, Message)>,
-    members: BTreeMap<u64, u64>,
-    pub(super) guests: BTreeMap<u64, u64>,
+    members: BTreeMap<ReplicaId, u64>,
+    pub(super) guests: BTreeMap<ReplicaId, u64>,
 }
 
 /// Senders that this replica does not know as members.
 #[derive(Debug, Default)]
 pub(super) struct UnknownSenders {
     /// Those that a member has named, with their data directories.
-    named: BTreeSet<(u64, u64)>,
+    named: BTreeSet<(ReplicaId, u64)>,
     /// The other ones.
-    waiting: BTreeMap<u64, WaitingSender>,
+    waiting: BTreeMap<ReplicaId, WaitingSender>,
 }
 
 #[derive(Debug)]
@@ -55,7 +56,7 @@ struct WaitingSender {
 
 impl Transport for Outgoing {
     fn send(&mut self, message: Message) {
-        let id = message.to;
+        let id = ReplicaId(message.to);
         if let Some(disk) = self.guests.get(&id).or_else(|| self.members.get(&id)) {
             self.messages.push((*disk, message));
         }
@@ -71,7 +72,7 @@ impl Transport for Outgoing {
 
 impl Outgoing {
     /// Does the same as `Peers::meet`.
-    fn meet(&mut self, id: u64, disk: u64, is_owed: bool) {
+    fn meet(&mut self, id: ReplicaId, disk: u64, is_owed: bool) {
         match self.members.get(&id) {
             Some(known) if *known == disk => {
                 self.guests.remove(&id);
@@ -106,7 +107,8 @@ impl Host {
 
     fn accept(&mut self, from_disk: u64, message: Message) -> Input {
         let unchecked = self.setup.planted == Some(PlantedBug::DisksUnchecked);
-        let known = self.replica().membership().get(message.from);
+        let from = ReplicaId(message.from);
+        let known = self.replica().membership().get(from);
         let from_disk = match known {
             Some(known) if unchecked => known.disk_id,
             Some(_) | None => {
@@ -115,7 +117,7 @@ impl Host {
                     && !self.is_leader()
                     && is_accepted_from_any_sender(message.get_msg_type());
                 let transport = &mut self.engine.parts().transport;
-                transport.meet(message.from, from_disk, is_owed);
+                transport.meet(from, from_disk, is_owed);
                 from_disk
             }
         };
@@ -128,7 +130,7 @@ impl Host {
     /// Checks a sender as `handle::sender` does. The message of an unknown one waits for the answer
     /// of a member.
     fn is_sender_accepted(&mut self, disk: u64, message: &Message) -> bool {
-        let from = message.from;
+        let from = ReplicaId(message.from);
         match self.replica().membership().sender(from, disk) {
             Sender::Member => return true,
             Sender::Removed => return false,
@@ -162,7 +164,7 @@ impl Host {
     pub(super) fn on_voter_response(
         &mut self,
         id: u64,
-        from: u64,
+        from: ReplicaId,
         is_voter: bool,
     ) -> Option<Input> {
         if id != self.incarnation {
@@ -189,7 +191,7 @@ impl Host {
                 REMOVAL_CHECK_INTERVAL
             };
         let me = Node::Replica(self.id());
-        let mut requested: BTreeSet<u64> = self.others().into_iter().collect();
+        let mut requested: BTreeSet<ReplicaId> = self.others().into_iter().collect();
         requested.extend(self.removal.voters().keys());
         requested.remove(&self.id());
         for other in requested {
@@ -201,7 +203,7 @@ impl Host {
     /// What this replica knows about the removal of a disk, if it was removed.
     pub(super) fn removal_notice_for(&self, disk_id: u64) -> Option<RemovalNotice> {
         let members = self.replica().members();
-        let voters = members.roles.voters.iter().map(|id| (*id, String::new()));
+        let voters = members.voters().map(|id| (id, String::new()));
         members
             .membership
             .was_removed(disk_id)
@@ -224,7 +226,7 @@ impl Host {
     }
 
     /// The other members that this replica knows.
-    pub(crate) fn others(&self) -> Vec<u64> {
+    pub(crate) fn others(&self) -> Vec<ReplicaId> {
         let members = self.replica().membership().iter();
         let ids = members.map(|(id, _)| id);
         ids.filter(|id| *id != self.id()).collect()
@@ -232,11 +234,9 @@ impl Host {
 }
 
 /// A leader's message to start an election at once, as in a transfer of leadership.
-pub(crate) fn campaign_now(from: u64, to: u64, term: u64, disks: (u64, u64)) -> Packet {
+pub(crate) fn campaign_now(from: ReplicaId, to: ReplicaId, term: u64, disks: (u64, u64)) -> Packet {
     let message = Message {
-        msg_type: MessageType::MsgTimeoutNow as i32,
-        from,
-        to,
+        msg_type: MessageType::MsgTimeoutNow as i32, from: from.0, to: to.0,
         term,
         ..Message::default()
     };

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{Receiver, channel};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{AcksResponse, CallerAck};
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 use trimtab_registry::instance::LeaseKey;
@@ -48,7 +49,7 @@ enum PendingKind {
     Proposal(Receiver<Result<ProposalResult, ProposeError>>),
     Read(Receiver<Result<u64, ProposeError>>, Vec<ServiceName>),
     /// A read that shows whether an unknown lease is lost.
-    Lost(Receiver<Result<u64, ProposeError>>, u64, LeaseKey),
+    Lost(Receiver<Result<u64, ProposeError>>, ReplicaId, LeaseKey),
     Change(Receiver<Result<Option<u64>, ProposeError>>),
 }
 
@@ -59,8 +60,8 @@ pub(super) struct AckCollection {
     services: Vec<ServiceName>,
     revision: u64,
     since: u64,
-    members: Vec<(u64, u64)>,
-    waits_for: BTreeSet<u64>,
+    members: Vec<(ReplicaId, u64)>,
+    waits_for: BTreeSet<ReplicaId>,
     acks: ClusterAcks,
     is_behind: bool,
 }
@@ -105,12 +106,12 @@ impl Host {
             // A replica that waits to join knows no members.
             Request::IsVoter(_) if self.replica().membership().is_empty() => {}
             Request::IsVoter(replica) => {
-                let is_voter = self.replica().roles().voters.contains(&replica);
+                let is_voter = self.replica().members().is_voter(replica);
                 self.done
                     .out
                     .respond(id, path, Reply::Voter(replica, is_voter));
             }
-            request if !relayed && leader != 0 && leader != self.id() => {
+            request if !relayed && leader != ReplicaId::NONE && leader != self.id() => {
                 let mut path = path;
                 path.push(Node::Replica(self.id()));
                 let call = Call { id, path, request };
@@ -127,7 +128,7 @@ impl Host {
 
     /// Renews a lease as `lessor_task` does. A missing lease counts as lost only if a read confirms
     /// it.
-    fn renew(&mut self, id: u64, path: Vec<Node>, via: u64, key: LeaseKey) -> Option<Input> {
+    fn renew(&mut self, id: u64, path: Vec<Node>, via: ReplicaId, key: LeaseKey) -> Option<Input> {
         let missing = (self.observer.lessor().inner).renew(via, std::slice::from_ref(&key))?;
         if missing.is_empty() {
             let reply = self.renewed(&key, false);
@@ -153,7 +154,7 @@ impl Host {
             Change::Add { .. } => false,
             Change::Promote { replacing, .. } => replacing == Some(own),
             Change::Remove { id, .. } | Change::RemoveDisk { id, .. } => {
-                id == own && self.replica().roles().voters != [own]
+                id == own && self.replica().members().voters().ne([own])
             }
         };
         if steps_down {
@@ -273,7 +274,7 @@ impl Host {
     }
 
     fn reports_failure_early(&self) -> bool {
-        self.setup.planted == Some(PlantedBug::UnknownIsFailed) && self.leader_id == 0
+        self.setup.planted == Some(PlantedBug::UnknownIsFailed) && self.leader_id == ReplicaId::NONE
     }
 
     fn routes(&self, services: &[ServiceName]) -> Vec<RouteRead> {
@@ -428,7 +429,7 @@ impl Host {
         }
     }
 
-    fn member_ids(&self) -> impl Iterator<Item = u64> + '_ {
+    fn member_ids(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let members = self.engine.replica().membership().iter();
         members.map(|(id, _)| id)
     }
@@ -451,7 +452,7 @@ impl Host {
         self.last_id += 1;
         let number = self.last_id;
         let others = self.others().into_iter();
-        let waits_for: BTreeSet<u64> = match self.setup.planted {
+        let waits_for: BTreeSet<ReplicaId> = match self.setup.planted {
             Some(PlantedBug::AcksOfOneReplica) => BTreeSet::new(),
             _ => others.collect(),
         };
@@ -493,13 +494,13 @@ impl Host {
         let acks = observed.confirmed.into_iter().map(|confirmed| CallerAck {
             caller_id: confirmed.caller_id,
             service: confirmed.service.to_string(),
-            replica: from,
+            replica: from.0,
             revision: confirmed.revision,
             ..CallerAck::default()
         });
         let response = AcksResponse {
             acks: acks.collect(),
-            members: observed.members.into_iter().collect(),
+            members: observed.members.into_iter().map(u64::from).collect(),
             ..AcksResponse::default()
         };
         collection.acks.add_response(from, response);

@@ -14,6 +14,7 @@ use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::rollout::{Action, Canary, Cause, Move, Rollout, State};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::{Release, requests_per_report};
 use crate::counts::Counts;
@@ -31,7 +32,7 @@ pub(crate) struct RolloutLedger {
     pub(super) outage_until: u64,
     pub(super) silence: Range<u64>,
     /// The registry that the leader saw, by the rollout, the time and the term of its decision.
-    decisions: BTreeMap<(Revision, u64, u64), Registry>,
+    decisions: BTreeMap<(Revision, Timestamp, u64), Registry>,
     steps: BTreeMap<Revision, CurrentStep>,
     /// The releases that were rolled back, and not retried since.
     rolled_back: BTreeSet<Release>,
@@ -127,7 +128,7 @@ impl RolloutLedger {
     /// Records the term in which a leader decided on a move.
     pub(super) fn decided(&mut self, term: u64, seen: Registry, command: &MoveRollout) {
         self.decisions
-            .insert((command.id, command.at_ms, term), seen);
+            .insert((command.id, command.at, term), seen);
     }
 
     /// Describes a rollout that has not ended, and has no lasting reason to be held.
@@ -162,7 +163,7 @@ impl RolloutLedger {
         is_accepted: bool,
     ) -> Result<(), String> {
         if let Command::MoveRollout(asked) = command {
-            let seen = self.decisions.get(&(asked.id, asked.at_ms, at.term));
+            let seen = self.decisions.get(&(asked.id, asked.at, at.term));
             self.counts.late_moves += u64::from(seen.is_none());
             if let Some(old) = before.rollouts().get(asked.id).filter(|_| is_accepted) {
                 let seen = seen.ok_or("a move was applied in a later term")?;

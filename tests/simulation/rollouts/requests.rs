@@ -6,6 +6,7 @@ use trimtab_registry::command::{
 };
 use trimtab_registry::rollout::{Action, Plan, State};
 use trimtab_registry::rule::{Condition, Rule, Rules};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::raft::entry::encode_command;
 
 use super::{Release, fire_and_forget, release};
@@ -28,7 +29,7 @@ impl World {
         let next = self.now + self.rng.between(100, 700);
         self.at(next, Event::RequestRollout);
         if let Some(command) = self.choose_request() {
-            let to = Node::Replica(self.rng.between(1, self.replicas()));
+            let to = Node::Replica(self.rng.replica(self.replicas()));
             let request = Request::Propose(encode_command(&command));
             self.send_now(Node::Operator, to, fire_and_forget(request));
         }
@@ -50,7 +51,7 @@ impl World {
         let is_left_alone =
             self.ledger.rollouts.has_incidents && newest.is_some_and(|rollout| rollout.is_open());
         let change = Change {
-            at_ms: self.now,
+            at: Timestamp::from_millis(self.now),
             force: self.rng.per_mille(200),
             ..Change::default()
         };

@@ -146,7 +146,7 @@ fn live_lines(before: &Requests, after: &Requests, seconds: f64) -> String {
         let style = if errors == 0 { GOOD } else { BAD };
         let latency = (now.seconds - then.seconds) * 1_000.0 / requests.max(1) as f64;
         format!(
-            "{release:<4} {style}{bar:<BAR$}{style:#} {:>6.2}%  {:>7}/s  {latency:>6.2} ms  {}\n",
+            "{release:<4} {style}{bar:<BAR_WIDTH$}{style:#} {:>6.2}%  {:>7}/s  {latency:>6.2} ms  {}\n",
             share * 100.0,
             format_count((requests as f64 / seconds) as u64),
             failed(errors),

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
 use trimtab_registry::plural::pluralize;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::raft::backup::data_dir::{Damage, StoppedReplica};
 use trimtab_server::raft::backup::file::SnapshotFile;
 use trimtab_server::raft::backup::summary::summarize;
@@ -66,7 +67,7 @@ impl SnapshotInfo {
         Self {
             commit_index: Some(directory.commit),
             snapshot_index: Some(directory.snapshot.index),
-            ..Self::state(path, &directory.header(0), &directory.state)
+            ..Self::state(path, &directory.header(Timestamp::UNIX_EPOCH), &directory.state)
         }
         .with_damage(directory.damage.as_ref())
     }
@@ -90,8 +91,7 @@ impl SnapshotInfo {
             SnapshotFileSource::Unspecified => "unknown",
         };
 
-        let members = state.membership.iter().map(|(id, member)| Member {
-            id,
+        let members = state.membership.iter().map(|(id, member)| Member { id: id.0,
             address: member.address.clone(),
         });
         let counts = summarize(&state.registry);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::config::DEFAULT_LISTEN;
 use trimtab_server::config::addresses::check_address;
 use trimtab_server::raft::backup::restore::{
@@ -89,7 +90,7 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     } = summarize(&snapshot.state.registry);
 
     let plan = RestoreOptions {
-        replica_id: args.id,
+        replica_id: ReplicaId(args.id),
         advertise: args.advertise.clone(),
         revision_bump: args.bump_revision,
         settle: args.settle_time.unwrap_or(DEFAULT_SETTLE_TIME),

@@ -1,7 +1,7 @@
 //! `trimtab snapshot save`: saves the state of the registry, or of a stopped replica, to a file.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use trimtab_admin::AdminClient;
@@ -107,18 +107,10 @@ fn from_directory(
         StoppedReplica::read(directory).map_err(to_cli_error)?
     };
 
-    let header = replica.header(now_ms());
+    let header = replica.header(SystemTime::now().into());
     let state = encode_state(&replica.state.membership, &replica.state.registry);
     for chunk in format::encode(&header, state) {
         target.write(&chunk)?;
     }
     Ok(replica.damage)
-}
-
-/// The current time, in milliseconds since 1970. It is only information for people.
-fn now_ms() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-    since_epoch.map_or(0, |elapsed| {
-        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
-    })
 }

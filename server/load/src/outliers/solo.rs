@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::unattributed_requests;
 use crate::rate::{FAILURES_MIN, Fault, Rate};
@@ -19,15 +20,14 @@ use crate::service_load::ServiceLoad;
 /// because each caller ejects instances by itself, and some kinds of callers never do.
 const SOLO_FRACTION_MIN: f64 = 0.9;
 
-/// The instances of one service that had faults while they were alone. Times are those of the wall
-/// clock, in milliseconds.
+/// The instances of one service that had faults while they were alone.
 #[derive(Debug, Default)]
 pub(crate) struct SoloTracker {
     /// The groups in which one instance has been alone in the latest periods.
     streaks: BTreeMap<GroupName, Streak>,
     /// The end of each instance's last run with enough faults for a finding. In a quiet service, a
     /// run with fewer faults is often chance.
-    until_ms: BTreeMap<InstanceId, u64>,
+    until: BTreeMap<InstanceId, Timestamp>,
 }
 
 /// Consecutive periods in which one instance of a group was alone.
@@ -35,20 +35,20 @@ pub(crate) struct SoloTracker {
 struct Streak {
     id: InstanceId,
     faults: u64,
-    end_ms: u64,
+    end: Timestamp,
 }
 
 /// For some instances, the time since they last had faults while they were alone.
 pub(crate) type SoloAges = BTreeMap<InstanceId, Duration>;
 
 impl SoloTracker {
-    /// Adds the calls of a period that has ended at `end_ms`.
+    /// Adds the calls of a period that has ended at `end`.
     ///
     /// `had_others` says whether other instances of a group had calls before this period. Without
     /// them, no run begins, because they have no earlier rate that could mislead.
     pub(crate) fn add(
         &mut self,
-        end_ms: u64,
+        end: Timestamp,
         load: &ServiceLoad,
         had_others: impl Fn(&GroupName, &InstanceId) -> bool,
     ) {
@@ -63,10 +63,10 @@ impl SoloTracker {
             // The period in which other instances return still has faults of the run.
             let earlier = self.streaks.remove(group);
             if let Some(streak) = &earlier {
-                self.record(streak, end_ms);
+                self.record(streak, end);
             }
 
-            let Some(mut streak) = Streak::from_period(load, group, group_load.requests, end_ms)
+            let Some(mut streak) = Streak::from_period(load, group, group_load.requests, end)
             else {
                 continue;
             };
@@ -76,30 +76,30 @@ impl SoloTracker {
                 continue;
             }
 
-            self.record(&streak, end_ms);
+            self.record(&streak, end);
             self.streaks.insert(group.clone(), streak);
         }
     }
 
-    fn record(&mut self, streak: &Streak, end_ms: u64) {
+    fn record(&mut self, streak: &Streak, end: Timestamp) {
         if streak.faults >= FAILURES_MIN {
-            self.until_ms.insert(streak.id.clone(), end_ms);
+            self.until.insert(streak.id.clone(), end);
         }
     }
 
-    /// Forgets the runs that have ended outside of `retained_ms`.
-    pub(crate) fn expire(&mut self, retained_ms: &RangeInclusive<u64>) {
+    /// Forgets the runs that have ended outside of `retained`.
+    pub(crate) fn expire(&mut self, retained: &RangeInclusive<Timestamp>) {
         self.streaks
-            .retain(|_, streak| retained_ms.contains(&streak.end_ms));
-        self.until_ms
-            .retain(|_, end_ms| retained_ms.contains(end_ms));
+            .retain(|_, streak| retained.contains(&streak.end));
+        self.until
+            .retain(|_, end| retained.contains(end));
     }
 
-    pub(crate) fn ages(&self, now_ms: u64) -> SoloAges {
-        let age = |end_ms: u64| Duration::from_millis(now_ms.saturating_sub(end_ms));
-        self.until_ms
+    pub(crate) fn ages(&self, now: Timestamp) -> SoloAges {
+        let age = |end: Timestamp| now.saturating_duration_since(end);
+        self.until
             .iter()
-            .map(|(id, end_ms)| (id.clone(), age(*end_ms)))
+            .map(|(id, end)| (id.clone(), age(*end)))
             .collect()
     }
 }
@@ -110,7 +110,7 @@ impl Streak {
         load: &ServiceLoad,
         group: &GroupName,
         requests: u64,
-        end_ms: u64,
+        end: Timestamp,
     ) -> Option<Self> {
         let instances = load.instances.get(group)?;
         let (id, busiest) = instances.iter().max_by_key(|(_, load)| load.requests)?;
@@ -130,7 +130,7 @@ impl Streak {
         is_solo.then(|| Self {
             id: id.clone(),
             faults: rate.faults,
-            end_ms,
+            end,
         })
     }
 }

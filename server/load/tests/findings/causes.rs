@@ -1,6 +1,7 @@
 //! Tests of the search for the cause of an incident.
 
 use trimtab_load::causes::{AlarmSummary, AlarmsByService, FailedRequests};
+use trimtab_registry::timestamp::Timestamp;
 
 /// A caller, the service that it calls, and the number of its failed calls.
 type Edge = (&'static str, &'static str, u64);
@@ -17,7 +18,7 @@ fn cause_of(service: &str, alarmed: &[(&str, bool)], edges: &[Edge]) -> Option<S
     let mut alarms = AlarmsByService::new();
     for (name, has_own_cause) in alarmed {
         let alarm = AlarmSummary {
-            since_ms: 0,
+            since: Timestamp::UNIX_EPOCH,
             errors: 60,
             has_own_cause: *has_own_cause,
         };

@@ -19,6 +19,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Plan};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 /// All times of this module are in seconds.
 pub(crate) const MINUTE: u64 = 60;
@@ -127,7 +128,7 @@ impl Service {
         self.apply(&Command::Shift(Shift {
             shifts: vec![shift],
             change: Change {
-                at_ms: 1_000 * self.now,
+                at: Timestamp::from_secs(self.now),
                 ..Change::default()
             },
         }));
@@ -210,7 +211,7 @@ impl Service {
         findings(Evidence {
             view: &service.view().unwrap(),
             recent: &recent,
-            long: &self.recent_history.windows(service, 1_000 * self.now),
+            long: &self.recent_history.windows(service, Timestamp::from_secs(self.now)),
             is_settled: self.now > self.changed_at + LOAD_WINDOW.as_secs(),
             firing: &self.firing,
         })
@@ -263,12 +264,12 @@ impl Service {
             }
         }
 
-        let start_ms = 1_000 * self.now;
+        let start = Timestamp::from_secs(self.now);
         self.now += PERIOD;
-        let now_ms = 1_000 * self.now;
-        self.recent_history.add("s", start_ms..now_ms, &period);
-        self.recent_history.expire(now_ms);
-        self.recent_history.track_switches(&self.registry, now_ms);
+        let now = Timestamp::from_secs(self.now);
+        self.recent_history.add("s", start..now, &period);
+        self.recent_history.expire(now);
+        self.recent_history.track_switches(&self.registry, now);
 
         self.recent.push_front(period);
         self.recent
@@ -332,7 +333,7 @@ impl Service {
             service: self.name.clone(),
             instance,
             ttl: Default::default(),
-            at_ms: 0,
+            at: Timestamp::UNIX_EPOCH,
             known_route: None,
             started: None,
         }));

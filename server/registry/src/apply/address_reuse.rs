@@ -5,6 +5,7 @@ use crate::model::instance::LeaseKey;
 use crate::model::name::{InstanceId, ServiceName};
 use crate::model::revision::Position;
 use crate::model::state::Registry;
+use crate::model::timestamp::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Registry {
@@ -12,7 +13,7 @@ impl Registry {
     pub(crate) fn remove_reused(
         &mut self,
         at: Position,
-        at_ms: u64,
+        time: Timestamp,
         reused: &[LeaseKey],
     ) -> Vec<Event> {
         let mut by_service: BTreeMap<&ServiceName, BTreeSet<&InstanceId>> = BTreeMap::new();
@@ -28,7 +29,7 @@ impl Registry {
             }
             let instances: Vec<&InstanceId> = instances.into_iter().collect();
             let kind = InstanceChangeKind::AddressReused;
-            events.extend(self.remove(at, at_ms, kind, name, &instances));
+            events.extend(self.remove(at, time, kind, name, &instances));
         }
         events
     }

@@ -152,7 +152,7 @@ impl Registry {
         for (name, ids) in removals {
             removed += ids.len() as u32;
             let kind = InstanceChangeKind::Deregistered(change.author.identity.clone());
-            events.extend(self.remove_synced(at, change.at_ms, kind, &name, &ids));
+            events.extend(self.remove_synced(at, change.at, kind, &name, &ids));
         }
 
         let outcome = Outcome::SourceChanged {

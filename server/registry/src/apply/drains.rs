@@ -1,6 +1,8 @@
 //! Drains of instances by operators. A drain belongs to an instance id, and stays when that id
 //! registers again in the same group.
 
+use std::time::Duration;
+
 use crate::model::command::{AdjustInstance, Adjustment, Change};
 use crate::model::drain::Drain;
 use crate::model::history::ChangeKind;
@@ -12,9 +14,10 @@ use crate::model::rejection::Rejection;
 use crate::model::service::Service;
 use crate::model::state::Registry;
 use crate::model::text::Reason;
+use crate::model::timestamp::Timestamp;
 
 impl Service {
-    /// Drains an instance, for `for_ms` milliseconds if that is given. Returns
+    /// Drains an instance, for `duration` if that is given. Returns
     /// false if nothing changes: the instance is already drained, and neither
     /// drain has an end. An instance that is not registered cannot be drained.
     ///
@@ -23,7 +26,7 @@ impl Service {
     pub(crate) fn drain(
         &mut self,
         id: &InstanceId,
-        for_ms: Option<u64>,
+        duration: Option<Duration>,
         process: Option<i64>,
         change: &Change,
     ) -> Result<bool, Rejection> {
@@ -32,8 +35,8 @@ impl Service {
         };
 
         let before = self.drains.get(id);
-        let is_same = |drain: &Drain| drain.until_ms.is_none() && drain.process == process;
-        if for_ms.is_none() && before.is_some_and(is_same) {
+        let is_same = |drain: &Drain| drain.until.is_none() && drain.process == process;
+        if duration.is_none() && before.is_some_and(is_same) {
             return Ok(false);
         }
 
@@ -43,10 +46,10 @@ impl Service {
 
         let drain = Drain {
             group,
-            at_ms: change.at_ms,
+            at: change.at,
             author: change.author.clone(),
             reason: change.reason.clone(),
-            until_ms: for_ms.map(|for_ms| change.at_ms.saturating_add(for_ms)),
+            until: duration.map(|duration| change.at.saturating_add(duration)),
             process,
         };
         self.drains.insert(id.clone(), drain);
@@ -59,7 +62,7 @@ impl Service {
             .drains
             .iter()
             .filter(|(id, _)| self.instance(id).is_none())
-            .min_by_key(|(_, drain)| drain.at_ms)
+            .min_by_key(|(_, drain)| drain.at)
             .map(|(id, _)| id.clone());
         let Some(oldest) = oldest else {
             return Err(Rejection::Full {
@@ -77,7 +80,7 @@ impl Service {
     /// If an instance registers with a drained id, drains the instance. Ends the drain instead if
     /// the instance has another group: a new release must not start without calls because the old
     /// one was drained.
-    pub(crate) fn inherit_drain(&mut self, instance: &mut Instance, at_ms: u64) {
+    pub(crate) fn inherit_drain(&mut self, instance: &mut Instance, at: Timestamp) {
         let Some(drain) = self.drains.get(&instance.id) else {
             return;
         };
@@ -91,7 +94,7 @@ impl Service {
         let reason = format!("it registered in group {}", instance.group());
         let change = Change {
             reason: Reason::parse(&reason).unwrap_or_default(),
-            at_ms,
+            at,
             ..Change::default()
         };
         let id = instance.id.to_string();
@@ -107,7 +110,7 @@ impl Registry {
         &self,
         service: ServiceName,
         instance: InstanceId,
-        now_ms: u64,
+        now: Timestamp,
     ) -> AdjustInstance {
         AdjustInstance {
             service,
@@ -116,7 +119,7 @@ impl Registry {
             expected: None,
             change: Change {
                 reason: Reason::parse("the time of the drain is over").unwrap_or_default(),
-                at_ms: now_ms,
+                at: now,
                 started: Some(self.applied().revision()),
                 ..Change::default()
             },

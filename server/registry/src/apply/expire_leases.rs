@@ -12,6 +12,7 @@ use crate::model::rejection::Rejection;
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Exit;
 use crate::model::state::Registry;
+use crate::model::timestamp::Timestamp;
 use crate::model::validation_error::Invalid;
 
 impl Registry {
@@ -59,12 +60,12 @@ impl Registry {
             }
 
             let exit = Exit {
-                at_ms: request.at_ms,
+                at: request.at,
                 code: None,
             };
             self.record_restart(&key.service, &key.instance, exit);
 
-            if self.set_suspect(at, request.at_ms, key, events, true) {
+            if self.set_suspect(at, request.at, key, events, true) {
                 if self.has_lost_address(key) {
                     reused.push(key.clone());
                 }
@@ -74,7 +75,7 @@ impl Registry {
             }
         }
 
-        events.extend(self.remove_reused(at, request.at_ms, &reused));
+        events.extend(self.remove_reused(at, request.at, &reused));
         suspected
     }
 
@@ -85,7 +86,7 @@ impl Registry {
             let is_suspect = self
                 .leased_instance(key)
                 .is_some_and(|instance| instance.suspect_since().is_some());
-            if is_suspect && self.set_suspect(at, request.at_ms, key, events, false) {
+            if is_suspect && self.set_suspect(at, request.at, key, events, false) {
                 self.forget_restart(&key.service, &key.instance);
                 events.push(Event::LeaseRevived { key: key.clone() });
                 revived += 1;
@@ -114,7 +115,7 @@ impl Registry {
             instances.dedup();
             expired += instances.len() as u32;
             let kind = InstanceChangeKind::Expired;
-            events.extend(self.remove(at, request.at_ms, kind, service, &instances));
+            events.extend(self.remove(at, request.at, kind, service, &instances));
         }
         expired
     }
@@ -124,7 +125,7 @@ impl Registry {
     fn set_suspect(
         &mut self,
         at: Position,
-        at_ms: u64,
+        time: Timestamp,
         key: &LeaseKey,
         events: &mut Vec<Event>,
         suspect: bool,
@@ -135,7 +136,7 @@ impl Registry {
 
         events.extend(service.edit(&key.instance, |instance| {
             instance.suspect_since = if suspect { at.revision() } else { Revision(0) };
-            instance.record_status(at_ms, None);
+            instance.record_status(time, None);
         }));
         service.revision = at.revision();
         events.extend(service.changed());

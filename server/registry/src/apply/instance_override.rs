@@ -89,9 +89,9 @@ impl Service {
         let id = &request.instance;
         let mut description = id.to_string();
         let (kind, is_changed) = match request.adjustment {
-            Adjustment::Drain(for_ms) => (
+            Adjustment::Drain(duration) => (
                 ChangeKind::Drain,
-                self.drain(id, for_ms, None, &request.change)?,
+                self.drain(id, duration, None, &request.change)?,
             ),
             Adjustment::DrainProcess(process) => (
                 ChangeKind::Drain,

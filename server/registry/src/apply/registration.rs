@@ -25,6 +25,7 @@ use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 use crate::model::state::address_index::AddressIndex;
 use crate::model::text::Reason;
+use crate::model::timestamp::Timestamp;
 use crate::model::validation_error::Invalid;
 
 /// The number of instances on each side of a new one that are compared with it.
@@ -69,7 +70,7 @@ impl Registry {
         let process = (request.instance.process_id, request.instance.first_lease);
         for member in iter::once(first).chain(others.iter().cloned()) {
             let instance = Instance::new(member, process, attributes.clone(), at.revision());
-            let added = insert_instance(service, addresses, instance, request.at_ms, &mut events);
+            let added = insert_instance(service, addresses, instance, request.at, &mut events);
             instances.push(added);
         }
 
@@ -82,7 +83,7 @@ impl Registry {
 
         events.push(Event::InstancesChanged(Arc::new(InstanceChange {
             revision: at.revision(),
-            at_ms: request.at_ms,
+            at: request.at,
             service: request.service.clone(),
             kind: InstanceChangeKind::Registered,
             instances,
@@ -93,7 +94,7 @@ impl Registry {
         // A SUSPECT instance whose address was taken is removed at once. The removal can announce a
         // service again, but a command creates only one new view of each service.
         if !suspect.is_empty() {
-            events.extend(self.remove_reused(at, request.at_ms, &suspect));
+            events.extend(self.remove_reused(at, request.at, &suspect));
             events = dedup_service_events(events);
         }
 
@@ -158,10 +159,10 @@ impl Registry {
             if !unchanged {
                 events.extend(service.edit(&key.instance, |instance| {
                     instance.declared_status = request.status;
-                    instance.record_status(request.at_ms, Some(&request.reason));
+                    instance.record_status(request.at, Some(&request.reason));
                     instance.status_sequence = request.sequence.max(instance.status_sequence);
                 }));
-                create_route(service, at.revision(), &key.instance, request.at_ms);
+                create_route(service, at.revision(), &key.instance, request.at);
                 service.revision = at.revision();
                 events.extend(service.changed());
             }
@@ -185,7 +186,7 @@ impl Registry {
         // An exit code means that the program has ended by itself, which a rollout counts.
         if request.exit_code.is_some() {
             let exit = Exit {
-                at_ms: request.at_ms,
+                at: request.at,
                 code: request.exit_code,
             };
             self.record_restart(&key.service, &key.instance, exit);
@@ -197,7 +198,7 @@ impl Registry {
                 revision: at.revision(),
                 existed: true,
             },
-            events: self.remove(at, request.at_ms, kind, &key.service, &[&key.instance]),
+            events: self.remove(at, request.at, kind, &key.service, &[&key.instance]),
         }
     }
 
@@ -212,7 +213,7 @@ impl Registry {
     pub(crate) fn remove(
         &mut self,
         at: Position,
-        at_ms: u64,
+        time: Timestamp,
         kind: InstanceChangeKind,
         name: &ServiceName,
         ids: &[&InstanceId],
@@ -225,7 +226,7 @@ impl Registry {
         let mut events = Vec::with_capacity(ids.len() + 2);
         let mut instances = Vec::with_capacity(ids.len());
         for id in ids {
-            if let Some(instance) = service.remove_instance(id, at_ms) {
+            if let Some(instance) = service.remove_instance(id, time) {
                 addresses.remove(&service.name, &instance);
                 service.remove_group_if_unused(instance.group());
                 let key = instance.lease_key(&service.name);
@@ -237,7 +238,7 @@ impl Registry {
 
         events.push(Event::InstancesChanged(Arc::new(InstanceChange {
             revision: at.revision(),
-            at_ms,
+            at: time,
             service: name.clone(),
             kind,
             instances,
@@ -395,13 +396,13 @@ fn reconcile_route(
     let older_guess = known.and_then(|known| service.older_guess(known));
 
     match older_guess.as_ref().or(known) {
-        Some(known) if should_recover(service, request.at_ms, known) => {
+        Some(known) if should_recover(service, request.at, known) => {
             let reporter = &request.instance.registered_by;
-            recover(service, at, request.at_ms, known, reporter);
+            recover(service, at, request.at, known, reporter);
         }
         _ if service.route.is_none() => {
             for instance in instances {
-                create_route(service, at, instance.id(), request.at_ms);
+                create_route(service, at, instance.id(), request.at);
             }
         }
         Some(known) => service.record_report(known),
@@ -414,10 +415,10 @@ fn insert_instance(
     service: &mut Service,
     addresses: &mut AddressIndex,
     mut instance: Instance,
-    at_ms: u64,
+    time: Timestamp,
     events: &mut Vec<Event>,
 ) -> Arc<Instance> {
-    let before = service.remove_instance(&instance.id, at_ms);
+    let before = service.remove_instance(&instance.id, time);
     if let Some(before) = &before {
         addresses.remove(&service.name, before);
         let key = before.lease_key(&service.name);
@@ -429,15 +430,15 @@ fn insert_instance(
             instance.capacity_override = before.capacity_override;
             instance.not_ready = before.not_ready.as_ref().map(|old| {
                 Box::new(NotReady {
-                    since_ms: old.since_ms,
+                    since: old.since,
                     reason: Reason::default(),
                 })
             });
         }
     }
 
-    instance.record_status(at_ms, None);
-    service.inherit_drain(&mut instance, at_ms);
+    instance.record_status(time, None);
+    service.inherit_drain(&mut instance, time);
     events.push(Event::LeaseGranted {
         key: instance.lease_key(&service.name),
         ttl: instance.ttl(),
@@ -458,7 +459,7 @@ fn insert_instance(
 /// Gives all traffic to the group of an instance, if the instance is READY and the service has no
 /// route. A mere registration is not enough: a release that never becomes ready would hold the
 /// route, and the next release would start as a dark group and get no calls.
-pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
+pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId, time: Timestamp) {
     if service.route.is_some() {
         return;
     }
@@ -482,7 +483,7 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
         restored: None,
     };
     let mut change = Change {
-        at_ms,
+        at: time,
         ..Change::default()
     };
     change.author.identity = instance.registered_by().clone();

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::model::command::{Change, KnownRoute};
 use crate::model::group::Group;
@@ -27,15 +28,16 @@ use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::{NewRoute, Service};
 use crate::model::text::Identity;
+use crate::model::timestamp::Timestamp;
 
 /// How long after the first registration of a service a reported route can replace the first one.
 /// All instances of a lost cluster register again as soon as they reach the new one.
-const RECOVERY_WINDOW_MS: u64 = 10 * 60 * 1_000;
+const RECOVERY_WINDOW: Duration = Duration::from_secs(600);
 
 /// Whether a reported route becomes the route of the service. It does if the service has no route,
 /// a route from a later first registration, or a route from an older report of the same cluster.
-/// `at_ms` is the time of the report.
-pub(crate) fn should_recover(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
+/// `time` is the time of the report.
+pub(crate) fn should_recover(service: &Service, time: Timestamp, known: &KnownRoute) -> bool {
     let only_change = match service.history.len() {
         1 => service.history.back(),
         _ => None,
@@ -43,7 +45,7 @@ pub(crate) fn should_recover(service: &Service, at_ms: u64, known: &KnownRoute) 
 
     // Reports count only for a short time. The clocks of two replicas may differ, so a report can
     // seem older than the change, and the difference is taken in both directions.
-    if only_change.is_some_and(|first| at_ms.abs_diff(first.at_ms) > RECOVERY_WINDOW_MS) {
+    if only_change.is_some_and(|first| time.abs_diff(first.at) > RECOVERY_WINDOW) {
         return false;
     }
     // A report replaces neither a route that an operator has confirmed nor one from a snapshot.
@@ -61,12 +63,12 @@ pub(crate) fn should_recover(service: &Service, at_ms: u64, known: &KnownRoute) 
 /// Whether a reported route wins against the route that the change `first` has set.
 fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
     match first.kind {
-        ChangeKind::Created => known.received_at_ms <= first.at_ms,
+        ChangeKind::Created => known.received_at <= first.at,
         ChangeKind::Recovered {
             cluster,
             revision,
-            first_registration_at_ms,
-        } => match (first_registration_at_ms, known.first_registration_at_ms) {
+            first_registration_at,
+        } => match (first_registration_at, known.first_registration_at) {
             // Both routes come from first registrations, and the earlier registration wins.
             (Some(current), Some(reported)) => {
                 reported < current || (reported == current && known.is_guess())
@@ -105,12 +107,12 @@ fn can_have_groups(service: &Service, route: &Route) -> bool {
 pub(crate) fn recover(
     service: &mut Service,
     at: Revision,
-    at_ms: u64,
+    time: Timestamp,
     known: &KnownRoute,
     reporter: &Identity,
 ) {
     let mut change = Change {
-        at_ms,
+        at: time,
         ..Change::default()
     };
     change.author.identity = reporter.clone();
@@ -118,7 +120,7 @@ pub(crate) fn recover(
     // Reports are accepted for a fixed time after the first change in the history. The recovered
     // route keeps the earlier time, because otherwise each report would extend that period.
     if let Some(first) = service.history.back() {
-        change.at_ms = change.at_ms.min(first.at_ms);
+        change.at = change.at.min(first.at);
     }
 
     clear_route(service);
@@ -132,7 +134,7 @@ pub(crate) fn recover(
     let kind = ChangeKind::Recovered {
         cluster: known.cluster,
         revision: known.revision,
-        first_registration_at_ms: known.first_registration_at_ms,
+        first_registration_at: known.first_registration_at,
     };
     let new = NewRoute {
         route: Arc::clone(&route),
@@ -181,25 +183,25 @@ fn clear_route(service: &mut Service) {
 
 /// Whether the route of the service was just recovered from the cluster of `known`, and no operator
 /// has changed it since.
-pub(crate) fn was_recovered_from(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
+pub(crate) fn was_recovered_from(service: &Service, time: Timestamp, known: &KnownRoute) -> bool {
     service.history.back().is_some_and(|newest| {
         matches!(newest.kind, ChangeKind::Recovered { cluster, .. } if cluster == known.cluster)
-            && at_ms.abs_diff(newest.at_ms) <= RECOVERY_WINDOW_MS
+            && time.abs_diff(newest.at) <= RECOVERY_WINDOW
     })
 }
 
 impl KnownRoute {
     /// The route for an instance that cannot report one: its own group gets all calls. Of several
-    /// guesses, the guess of the oldest process wins. `since_ms` is the start of the process.
-    pub fn guess(group: GroupName, since_ms: u64) -> KnownRoute {
+    /// guesses, the guess of the oldest process wins. `since` is the start of the process.
+    pub fn guess(group: GroupName, since: Timestamp) -> KnownRoute {
         let route = Route::single(group, RoutePolicy::default());
         KnownRoute {
             cluster: 0,
             revision: Revision(0),
-            received_at_ms: since_ms,
+            received_at: since,
             weights: route.weights,
             policy: route.policy,
-            first_registration_at_ms: Some(since_ms),
+            first_registration_at: Some(since),
             rules: route.rules,
             bucket_order: Vec::new(),
             rolled_back: Vec::new(),
@@ -210,7 +212,7 @@ impl KnownRoute {
 
     /// Whether [`Self::guess`] has created this route. No cluster has sent it, so its cluster is 0.
     fn is_guess(&self) -> bool {
-        self.cluster == 0 && self.first_registration_at_ms.is_some()
+        self.cluster == 0 && self.first_registration_at.is_some()
     }
 }
 
@@ -219,28 +221,28 @@ impl Service {
     /// The caller then recovers the current guess again at the new revision, so that the other
     /// group is not newer than the route and [`Service::is_route_guessed`] sees it.
     pub(crate) fn older_guess(&self, known: &KnownRoute) -> Option<KnownRoute> {
-        let since_ms = self.guessed_since_ms()?;
+        let since = self.guessed_since()?;
         let weights = &self.route()?.weights;
 
         let wins = known.is_guess()
             && *weights != known.weights
-            && Some(since_ms) <= known.first_registration_at_ms;
+            && Some(since) <= known.first_registration_at;
         if !wins {
             return None;
         }
 
         let group = weights.only()?;
-        Some(KnownRoute::guess(group.clone(), since_ms))
+        Some(KnownRoute::guess(group.clone(), since))
     }
 
     /// If the current route is a guess, the start of the process for which it was guessed.
-    fn guessed_since_ms(&self) -> Option<u64> {
+    fn guessed_since(&self) -> Option<Timestamp> {
         match self.history.back()?.kind {
             ChangeKind::Recovered {
                 cluster: 0,
-                first_registration_at_ms,
+                first_registration_at,
                 ..
-            } => first_registration_at_ms,
+            } => first_registration_at,
             _ => None,
         }
     }
@@ -257,7 +259,7 @@ impl Service {
 
         let appeared_with_route = |group: &Group| match first.kind {
             ChangeKind::Created => group.created == first.revision,
-            _ => self.guessed_since_ms().is_some() && group.created <= first.revision,
+            _ => self.guessed_since().is_some() && group.created <= first.revision,
         };
         self.groups()
             .any(|group| !group.had_weight && !group.retiring && appeared_with_route(group))
@@ -294,10 +296,10 @@ impl Service {
             self.known_route = Some(Arc::new(KnownRoute {
                 cluster: 0,
                 revision: self.route_revision,
-                received_at_ms: 0,
+                received_at: Timestamp::UNIX_EPOCH,
                 weights: route.weights.clone(),
                 policy: route.policy,
-                first_registration_at_ms: None,
+                first_registration_at: None,
                 rules: route.rules.clone(),
                 bucket_order: route.bucket_order.clone(),
                 rolled_back: Vec::new(),

@@ -76,7 +76,7 @@ impl Registry {
         for leases in removed.chunk_by(|a, b| a.service == b.service) {
             let ids: Vec<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
             let kind = InstanceChangeKind::Revoked(change.author.identity.clone());
-            events.extend(self.remove(at, change.at_ms, kind, &leases[0].service, &ids));
+            events.extend(self.remove(at, change.at, kind, &leases[0].service, &ids));
         }
 
         Ok(Output {

@@ -155,7 +155,7 @@ impl Registry {
         } else {
             rollout.enter(State::Progressing, Finding::default(), change);
             rollout.step = Some(step);
-            rollout.step_started_at_ms = change.at_ms;
+            rollout.step_started_at = change.at;
         }
         Ok(output)
     }
@@ -361,7 +361,7 @@ impl Rollout {
 
         self.state = state;
         self.finding = finding;
-        self.changed_at_ms = change.at_ms;
+        self.changed_at = change.at;
 
         self.can_step_back = false;
         if !self.is_live() {

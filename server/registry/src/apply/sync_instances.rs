@@ -21,6 +21,7 @@ use crate::model::service::Service;
 use crate::model::source::{Namespace, Origin, SourceNamespace};
 use crate::model::state::Registry;
 use crate::model::text::Reason;
+use crate::model::timestamp::Timestamp;
 use crate::model::validation_error::Invalid;
 
 impl Registry {
@@ -60,7 +61,7 @@ impl Registry {
         if !added.is_empty() {
             events.push(Event::InstancesChanged(Arc::new(InstanceChange {
                 revision: at.revision(),
-                at_ms: request.at_ms,
+                at: request.at,
                 service: name.clone(),
                 kind: InstanceChangeKind::Registered,
                 instances: added,
@@ -79,7 +80,7 @@ impl Registry {
             instance.is_from_source(&request.source)
         });
         let kind = InstanceChangeKind::Deregistered(request.identity.clone());
-        events.extend(self.remove_synced(at, request.at_ms, kind, name, &gone));
+        events.extend(self.remove_synced(at, request.at, kind, name, &gone));
 
         let service = self.service(name);
         let revision = service.map_or(Revision::default(), Service::revision);
@@ -126,7 +127,7 @@ impl Registry {
                 .instance(&instance.id)
                 .is_some_and(|registered| registered.is_from_source(&request.source));
             if is_accepted {
-                create_route(service, at.revision(), &instance.id, request.at_ms);
+                create_route(service, at.revision(), &instance.id, request.at);
             }
         }
     }
@@ -136,7 +137,7 @@ impl Registry {
     pub(super) fn remove_synced(
         &mut self,
         at: Position,
-        at_ms: u64,
+        time: Timestamp,
         kind: InstanceChangeKind,
         name: &ServiceName,
         ids: &[InstanceId],
@@ -148,7 +149,7 @@ impl Registry {
         if let Some(service) = self.service_mut(name) {
             service.address_reuse = at.revision();
         }
-        self.remove(at, at_ms, kind, name, &ids.iter().collect::<Vec<_>>())
+        self.remove(at, time, kind, name, &ids.iter().collect::<Vec<_>>())
     }
 
     /// The ids among `ids` for which the service has an instance that `is_wanted` accepts.
@@ -175,7 +176,7 @@ impl Registry {
 
         let is_unclaimed = self.is_unclaimed(name);
         let was_lost = |known: &KnownService| {
-            let is_recovered = |service| was_recovered_from(service, request.at_ms, &known.route);
+            let is_recovered = |service| was_recovered_from(service, request.at, &known.route);
             self.service(name).is_some_and(is_recovered) && !self.is_allowed_confirmed(name)
         };
         let namespaces = match request.known.as_deref() {
@@ -196,7 +197,7 @@ impl Registry {
             // records the change, so that operators can check it.
             if !is_unclaimed {
                 let mut change = Change {
-                    at_ms: request.at_ms,
+                    at: request.at,
                     ..Change::default()
                 };
                 change.author.identity = request.identity.clone();
@@ -360,7 +361,7 @@ fn record_rolling_update(
     let reason = "not judged: Kubernetes replaces the Pods of this group";
     let mut change = Change {
         reason: Reason::parse(reason).unwrap_or_default(),
-        at_ms: request.at_ms,
+        at: request.at,
         ..Change::default()
     };
     change.author.identity = request.identity.clone();
@@ -382,7 +383,7 @@ fn replace(
         .is_some_and(|group| group.retiring);
     let attributes = service.share(&new.id, request.attributes(new));
 
-    let before = service.remove_instance(&new.id, request.at_ms);
+    let before = service.remove_instance(&new.id, request.at);
     // Within its group, an instance keeps its lease, its capacity override and the times of its
     // status. In another group, it counts as a new instance.
     let in_same_group = before.as_ref().filter(|old| *old.group() == new.group);
@@ -403,8 +404,8 @@ fn replace(
     }
 
     instance.not_ready = in_same_group.and_then(|old| old.not_ready.clone());
-    instance.record_status(request.at_ms, Some(&new.reason));
-    service.inherit_drain(&mut instance, request.at_ms);
+    instance.record_status(request.at, Some(&new.reason));
+    service.inherit_drain(&mut instance, request.at);
 
     let instance = Arc::new(instance);
     service.insert(Arc::clone(&instance));
@@ -442,8 +443,8 @@ fn restore(
     events: &mut Vec<Event>,
 ) {
     let before = service.known_route.clone();
-    if should_recover(service, request.at_ms, &known.route) {
-        recover(service, at, request.at_ms, &known.route, &request.identity);
+    if should_recover(service, request.at, &known.route) {
+        recover(service, at, request.at, &known.route, &request.identity);
     } else {
         service.record_report(&known.route);
     }
@@ -451,7 +452,7 @@ fn restore(
         service.revision = at;
     }
 
-    if !was_recovered_from(service, request.at_ms, &known.route) {
+    if !was_recovered_from(service, request.at, &known.route) {
         return;
     }
     for name in &known.retiring {

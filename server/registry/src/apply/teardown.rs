@@ -5,8 +5,10 @@ mod selection;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::selection::{Selection, check_named_group, select};
+use crate::model::timestamp::saturating_millis;
 use crate::apply::expire_leases::dedup_service_events;
 use crate::apply::routing::check_expected_revision;
 use crate::model::command::{Change, Teardown};
@@ -26,6 +28,14 @@ use crate::model::state::Registry;
 
 /// The maximum number of workloads that a warning lists.
 const WORKLOADS_LISTED_MAX: usize = 5;
+
+impl Teardown {
+    /// Returns `end_streams_after` as it survives encoding, so that the state is the same whether
+    /// or not the command has been through the log.
+    fn encoded_end_streams_after(&self) -> Duration {
+        Duration::from_millis(saturating_millis(self.end_streams_after))
+    }
+}
 
 impl Registry {
     pub(crate) fn teardown(
@@ -95,7 +105,7 @@ impl Registry {
         // If the same teardown is already under way, there is nothing to check or to change.
         let mut selected = groups.iter().filter_map(|name| service.group(name));
         let is_in_progress = selected.all(|group| {
-            group.retiring && group.end_streams_after_ms == request.end_streams_after_ms
+            group.retiring && group.end_streams_after == request.encoded_end_streams_after()
         });
         let (revision, events) = if is_in_progress {
             (service.revision(), Vec::new())
@@ -166,7 +176,7 @@ impl Registry {
             .collect();
         if let Some(group) = service.groups.get_mut(name) {
             group.retiring = true;
-            group.end_streams_after_ms = request.end_streams_after_ms;
+            group.end_streams_after = request.encoded_end_streams_after();
             for key in newly_leaving {
                 events.push(Event::LeaseLeaving { key, leaving: true });
             }
@@ -217,7 +227,7 @@ impl Service {
             let service = restored.get_or_insert_with(|| self.clone());
             if let Some(group) = service.groups.get_mut(*name) {
                 group.retiring = false;
-                group.end_streams_after_ms = 0;
+                group.end_streams_after = Duration::ZERO;
             }
             for instance in self
                 .instances()

@@ -40,7 +40,7 @@ message!(Register {
     1 service: String = [string],
     2 instance: Option<Wire<InstanceSpec>> = [message, optional],
     3 ttl: u64 = [uint64],
-    4 at_ms: u64 = [uint64],
+    4 at: u64 = [uint64],
     5 known_route: Option<Wire<KnownRoute>> = [message, optional],
     6 started: Option<u64> = [uint64, optional],
 });
@@ -48,10 +48,10 @@ message!(Register {
 message!(KnownRoute {
     1 cluster: u64 = [fixed64],
     2 revision: u64 = [uint64],
-    3 received_at_ms: u64 = [uint64],
+    3 received_at: u64 = [uint64],
     4 weights: Option<Wire<Weights>> = [message, optional],
     5 policy: Option<Wire<crate::model::policy::RoutePolicy>> = [message, optional],
-    6 first_registration_at_ms: Option<u64> = [uint64, optional],
+    6 first_registration_at: Option<u64> = [uint64, optional],
     7 rules: Vec<Wire<Rule>> = [message, repeated],
     8 bucket_order: Vec<String> = [string, repeated],
     9 rolled_back: Vec<String> = [string, repeated],
@@ -95,7 +95,7 @@ message!(SetStatus {
     1 lease: Option<Wire<LeaseKey>> = [message, optional],
     2 status: u32 = [uint32],
     3 sequence: u32 = [uint32],
-    4 at_ms: u64 = [uint64],
+    4 at: u64 = [uint64],
     5 reason: String = [string],
 });
 
@@ -107,7 +107,7 @@ message!(LeaseKey {
 
 message!(Deregister {
     1 lease: Option<Wire<LeaseKey>> = [message, optional],
-    2 at_ms: u64 = [uint64],
+    2 at: u64 = [uint64],
     3 identity: String = [string],
     4 exit_code: Option<u32> = [uint32, optional],
 });
@@ -117,7 +117,7 @@ message!(ExpireLeases {
     2 suspect: Vec<Wire<LeaseKey>> = [message, repeated],
     3 revive: Vec<Wire<LeaseKey>> = [message, repeated],
     4 expire: Vec<Wire<Expiry>> = [message, repeated],
-    5 at_ms: u64 = [uint64],
+    5 at: u64 = [uint64],
 });
 
 message!(Expiry {
@@ -133,7 +133,7 @@ message!(Author {
 message!(Change {
     1 author: Option<Wire<Author>> = [message, optional],
     2 reason: String = [string],
-    3 at_ms: u64 = [uint64],
+    3 at: u64 = [uint64],
     4 request_id: String = [string],
     5 force: bool = [bool],
     6 started: Option<u64> = [uint64, optional],
@@ -175,7 +175,7 @@ oneof!(Undo {
 message!(Teardown {
     1 service: String = [string],
     2 group: String = [string],
-    3 end_streams_after_ms: u64 = [uint64],
+    3 end_streams_after: u64 = [uint64],
     4 expected: Option<u64> = [uint64, optional],
     5 change: Option<Wire<Change>> = [message, optional],
     6 predecessors: bool = [bool],
@@ -279,7 +279,7 @@ pub(crate) struct AdjustmentFields {
     #[prost(bool, tag = 1)]
     drain: bool,
     #[prost(uint64, optional, tag = 2)]
-    drain_for_ms: Option<u64>,
+    drain_for: Option<u64>,
     #[prost(bool, tag = 3)]
     undrain: bool,
     /// 0: the capacity that the instance registered.
@@ -297,9 +297,9 @@ impl Field<AdjustmentFields> for Adjustment {
     fn to_wire(&self) -> AdjustmentFields {
         let mut wire = AdjustmentFields::default();
         match self {
-            Self::Drain(for_ms) => {
+            Self::Drain(duration) => {
                 wire.drain = true;
-                wire.drain_for_ms = *for_ms;
+                wire.drain_for = duration.to_wire();
             }
             Self::DrainProcess(process) => wire.drain_process = Some(*process),
             Self::Undrain => wire.undrain = true,
@@ -312,7 +312,7 @@ impl Field<AdjustmentFields> for Adjustment {
         match wire.capacity {
             Some(0) => Ok(Self::Capacity(None)),
             Some(capacity) => Ok(Self::Capacity(Some(Field::from_wire(capacity)?))),
-            None if wire.drain => Ok(Self::Drain(wire.drain_for_ms)),
+            None if wire.drain => Ok(Self::Drain(Field::from_wire(wire.drain_for)?)),
             None if wire.undrain => Ok(Self::Undrain),
             None => wire
                 .drain_process

@@ -49,7 +49,7 @@ message!(MoveRollout {
     4 to: u32 = [uint32],
     5 finding: Option<Wire<Finding>> = [message, optional],
     6 checkpoint: Bytes = [bytes = "bytes"],
-    7 at_ms: u64 = [uint64],
+    7 at: u64 = [uint64],
 });
 
 enumeration!(Move {
@@ -74,8 +74,8 @@ message!(Rollout {
     4 plan: Option<Wire<Plan>> = [message, optional],
     5 author: Option<Wire<Author>> = [message, optional],
     6 reason: String = [string],
-    7 started_at_ms: u64 = [uint64],
-    8 changed_at_ms: u64 = [uint64],
+    7 started_at: u64 = [uint64],
+    8 changed_at: u64 = [uint64],
     9 state: u32 = [uint32],
     10 finding: Option<Wire<Finding>> = [message, optional],
     11 step: Option<u32> = [uint32, optional],
@@ -84,7 +84,7 @@ message!(Rollout {
     14 awaits_teardown: bool = [bool],
     15 checkpoint: Bytes = [bytes = "bytes"],
     16 can_step_back: bool = [bool],
-    17 step_started_at_ms: u64 = [uint64],
+    17 step_started_at: u64 = [uint64],
     18 check_output: String = [string],
     19 notifications: Vec<Wire<Notification>> = [message, repeated],
     20 stepped_back_from: Option<u32> = [uint32, optional],
@@ -95,7 +95,7 @@ message!(Rollout {
 
 message!(Notification {
     1 revision: u64 = [uint64],
-    2 at_ms: u64 = [uint64],
+    2 at: u64 = [uint64],
     3 kind: u32 = [uint32],
     4 share: u32 = [uint32],
     5 message: String = [string],
@@ -125,7 +125,7 @@ message!(Canary {
     3 controls: Vec<String> = [string, repeated],
     4 control_capacity: u64 = [uint64],
     5 restarts: Vec<Wire<Restart>> = [message, repeated],
-    6 baseline_until_ms: u64 = [uint64],
+    6 baseline_until: u64 = [uint64],
 });
 
 message!(Restart {
@@ -135,7 +135,7 @@ message!(Restart {
 });
 
 message!(Exit {
-    1 at_ms: u64 = [uint64],
+    1 at: u64 = [uint64],
     2 code: Option<u32> = [uint32, optional],
 });
 

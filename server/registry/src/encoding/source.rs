@@ -18,7 +18,7 @@ message!(SyncInstances {
     5 remove: Vec<String> = [string, repeated],
     6 known: Option<Wire<KnownService>> = [message, optional],
     7 identity: String = [string],
-    8 at_ms: u64 = [uint64],
+    8 at: u64 = [uint64],
 });
 
 message!(SyncedInstance {

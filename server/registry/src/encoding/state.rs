@@ -75,7 +75,7 @@ message!(Subject {
 
 message!(ClusterChange {
     1 revision: u64 = [uint64],
-    2 at_ms: u64 = [uint64],
+    2 at: u64 = [uint64],
     3 description: String = [string],
     4 author: Option<Wire<Author>> = [message, optional],
     5 reason: String = [string],
@@ -146,7 +146,7 @@ message!(StoredInstance {
 });
 
 message!(NotReady {
-    1 since_ms: u64 = [uint64],
+    1 since: u64 = [uint64],
     2 reason: String = [string],
 });
 
@@ -157,9 +157,9 @@ message!(Group {
     4 was_undone: bool = [bool],
     5 raise: Option<Wire<RouteChange>> = [message, optional],
     6 retiring: bool = [bool],
-    7 end_streams_after_ms: u64 = [uint64],
+    7 end_streams_after: u64 = [uint64],
     8 instances: u32 = [uint32],
-    9 left_at_ms: u64 = [uint64],
+    9 left_at: u64 = [uint64],
     10 was_replaced: bool = [bool],
     11 were_others_changed: bool = [bool],
     12 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
@@ -207,7 +207,7 @@ message!(OutlierPolicy {
 message!(RouteChange {
     1 service: String = [string],
     2 revision: u64 = [uint64],
-    3 at_ms: u64 = [uint64],
+    3 at: u64 = [uint64],
     4 author: Option<Wire<Author>> = [message, optional],
     5 reason: String = [string],
     6 request_id: String = [string],
@@ -226,10 +226,10 @@ message!(LastRaise {
 });
 
 message!(Drain {
-    1 at_ms: u64 = [uint64],
+    1 at: u64 = [uint64],
     2 author: Option<Wire<Author>> = [message, optional],
     3 reason: String = [string],
-    4 until_ms: Option<u64> = [uint64, optional],
+    4 until: Option<u64> = [uint64, optional],
     5 group: String = [string],
     6 process: Option<i64> = [int64, optional],
 });
@@ -348,7 +348,7 @@ pub(crate) struct ChangeKindFields {
     #[prost(uint64, tag = 3)]
     revision: u64,
     #[prost(uint64, optional, tag = 4)]
-    first_registration_at_ms: Option<u64>,
+    first_registration_at: Option<u64>,
 }
 
 impl Message for ChangeKind {
@@ -361,13 +361,13 @@ impl Field<ChangeKindFields> for ChangeKind {
             Self::Recovered {
                 cluster,
                 revision,
-                first_registration_at_ms,
+                first_registration_at,
             } => {
                 return ChangeKindFields {
                     kind: 7,
                     cluster,
                     revision: revision.0,
-                    first_registration_at_ms,
+                    first_registration_at: first_registration_at.to_wire(),
                 };
             }
             Self::Created => 1,
@@ -401,7 +401,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             7 => Self::Recovered {
                 cluster: wire.cluster,
                 revision: Revision(wire.revision),
-                first_registration_at_ms: wire.first_registration_at_ms,
+                first_registration_at: Field::from_wire(wire.first_registration_at)?,
             },
             8 => Self::Teardown,
             9 => Self::Drain,

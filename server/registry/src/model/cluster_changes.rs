@@ -9,14 +9,15 @@ use crate::model::name::ServiceName;
 use crate::model::revision::Revision;
 use crate::model::source::AllowedNamespaces;
 use crate::model::text::{Author, Identity, Reason, RequestId};
+use crate::model::timestamp::Timestamp;
 
 /// A change of the replicas, of revoked identities or of sources, or the end of services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterChange {
     /// The revision at which the change took effect.
     pub revision: Revision,
-    /// The time of the request, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the request.
+    pub at: Timestamp,
     /// The change, for example "remove replica 2".
     pub description: String,
     /// The client that requested the change.

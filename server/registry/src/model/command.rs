@@ -2,6 +2,8 @@
 
 mod source;
 
+use std::time::Duration;
+
 use prost::bytes::Bytes;
 
 use crate::model::instance::{
@@ -14,6 +16,7 @@ use crate::model::rollout::{Action, Finding, Move, Plan};
 use crate::model::route::{BasisPoints, Route, Weights};
 use crate::model::rule::Rules;
 use crate::model::text::{Author, Identity, Reason, RequestId};
+use crate::model::timestamp::Timestamp;
 
 pub use source::{AllowSource, KnownService, RemoveSource, SyncInstances, SyncedInstance};
 
@@ -104,8 +107,8 @@ pub struct Register {
     pub instance: InstanceSpec,
     /// How long the lease lasts without a keepalive.
     pub ttl: Ttl,
-    /// The time of the request, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the request.
+    pub at: Timestamp,
     /// See [`KnownRoute`].
     pub known_route: Option<Box<KnownRoute>>,
     /// The registry's revision just before the request was sent. It's rejected if the instance may
@@ -123,14 +126,14 @@ pub struct KnownRoute {
     pub cluster: u64,
     /// The revision of the route in that cluster.
     pub revision: Revision,
-    /// When the instance received the route, in milliseconds since the Unix epoch.
-    pub received_at_ms: u64,
+    /// When the instance received the route.
+    pub received_at: Timestamp,
     /// The weights.
     pub weights: Weights,
     /// The policy.
     pub policy: RoutePolicy,
-    /// See [`crate::model::view::ServiceView::first_registration_at_ms`].
-    pub first_registration_at_ms: Option<u64>,
+    /// See [`crate::model::view::ServiceView::first_registration_at`].
+    pub first_registration_at: Option<Timestamp>,
     /// The rules.
     pub rules: Rules,
     /// See [`Route::bucket_order`]. It may lack groups, or have other groups.
@@ -188,9 +191,9 @@ pub struct SetStatus {
     /// instance reports under one lease. All attempts to send a report have the
     /// same number. 0: unknown.
     pub sequence: u32,
-    /// The time of the report, in milliseconds since the Unix epoch. The history has it if the
+    /// The time of the report. The history has it if the
     /// report creates the route.
-    pub at_ms: u64,
+    pub at: Timestamp,
 }
 
 /// Removes an instance that stops.
@@ -198,8 +201,8 @@ pub struct SetStatus {
 pub struct Deregister {
     /// The lease of the instance.
     pub lease: LeaseKey,
-    /// The time of the request, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the request.
+    pub at: Timestamp,
     /// The identity of the client. Empty without TLS.
     pub identity: Identity,
     /// The exit code of the instance's program, if the program has ended by itself.
@@ -219,8 +222,8 @@ pub struct ExpireLeases {
     pub revive: Vec<LeaseKey>,
     /// Leases that end, because they had no keepalive for their TTL.
     pub expire: Vec<Expiry>,
-    /// The time of the decision, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the decision.
+    pub at: Timestamp,
 }
 
 impl ExpireLeases {
@@ -252,8 +255,8 @@ pub struct Change {
     pub author: Author,
     /// The reason for the change.
     pub reason: Reason,
-    /// The time of the request, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the request.
+    pub at: Timestamp,
     /// The id of the request. All attempts of a request have the same id.
     pub request_id: RequestId,
     /// Whether to override the guards that can be overridden.
@@ -373,9 +376,8 @@ pub struct Teardown {
     pub group: GroupName,
     /// Whether to tear down the releases that `group` replaced, instead of `group` itself.
     pub predecessors: bool,
-    /// How long the instances may stay to finish calls in flight, in
-    /// milliseconds.
-    pub end_streams_after_ms: u64,
+    /// How long the instances may stay to finish calls in flight, truncated to milliseconds.
+    pub end_streams_after: Duration,
     /// The expected revision of the route. The change is refused if the route
     /// has another revision.
     pub expected: Option<Revision>,
@@ -423,9 +425,9 @@ pub struct AdjustInstance {
 /// An operator's change of an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adjustment {
-    /// Drain the instance for this time, in milliseconds. `None`: until an
+    /// Drain the instance for this time, truncated to milliseconds. `None`: until an
     /// undrain.
-    Drain(Option<u64>),
+    Drain(Option<Duration>),
     /// Drain the instance for as long as its present process runs. The number identifies that
     /// process for the adapter, which ends the drain.
     DrainProcess(i64),
@@ -493,8 +495,8 @@ pub struct MoveRollout {
     pub finding: Finding,
     /// The state of the analysis, from which the next leader continues.
     pub checkpoint: Bytes,
-    /// The time of the decision, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the decision.
+    pub at: Timestamp,
 }
 
 /// Drops a notification of a rollout, and all earlier ones.

@@ -8,6 +8,7 @@ use crate::model::instance::{Instance, LeaseKey, Ttl};
 use crate::model::name::{GroupName, ServiceName, Zone};
 use crate::model::revision::Revision;
 use crate::model::text::Identity;
+use crate::model::timestamp::Timestamp;
 
 /// One effect of an applied command. The events of a command are in the order
 /// in which they took effect.
@@ -79,8 +80,8 @@ pub enum Event {
 pub struct InstanceChange {
     /// The revision of the change.
     pub revision: Revision,
-    /// The time of the request, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the request.
+    pub at: Timestamp,
     /// The service.
     pub service: ServiceName,
     /// What happened to the instances.

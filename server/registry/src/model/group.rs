@@ -1,11 +1,13 @@
 //! The groups of a service. A group is the instances of one release.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::model::history::RouteChange;
 use crate::model::instance::{Instance, Status};
 use crate::model::name::GroupName;
 use crate::model::revision::Revision;
+use crate::model::timestamp::Timestamp;
 
 pub use crate::model::group_state::GroupState;
 
@@ -43,14 +45,12 @@ pub struct Group {
     pub suspended_rollback: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,
-    /// How long its instances may stay to finish calls in flight during a teardown, in
-    /// milliseconds.
-    pub end_streams_after_ms: u64,
+    /// How long its instances may stay to finish calls in flight during a teardown.
+    pub end_streams_after: Duration,
     /// The number of instances.
     pub instances: u32,
-    /// When the last instance left, in milliseconds since the Unix epoch; 0 while
-    /// there are instances.
-    pub left_at_ms: u64,
+    /// When the last instance left, or the Unix epoch while there are instances.
+    pub left_at: Timestamp,
 }
 
 impl Group {
@@ -70,9 +70,9 @@ impl Group {
             rolled_back_by: None,
             suspended_rollback: None,
             retiring: false,
-            end_streams_after_ms: 0,
+            end_streams_after: Duration::ZERO,
             instances: 0,
-            left_at_ms: 0,
+            left_at: Timestamp::UNIX_EPOCH,
         }
     }
 

@@ -7,6 +7,7 @@ use crate::model::name::{GroupName, ServiceName};
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::text::{Author, Reason, RequestId};
+use crate::model::timestamp::Timestamp;
 
 /// The kind of a change to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,8 +32,8 @@ pub enum ChangeKind {
         cluster: u64,
         /// The revision of the route in the other cluster.
         revision: Revision,
-        /// See [`crate::model::view::ServiceView::first_registration_at_ms`].
-        first_registration_at_ms: Option<u64>,
+        /// See [`crate::model::view::ServiceView::first_registration_at`].
+        first_registration_at: Option<Timestamp>,
     },
     /// A group was torn down.
     Teardown,
@@ -56,9 +57,9 @@ pub struct RouteChange {
     /// The revision at which the change took effect. 0 in the answer to a dry
     /// run.
     pub revision: Revision,
-    /// The time of the request, in milliseconds since the Unix epoch. Taken
+    /// The time of the request. Taken
     /// from the clock of the replica that received the request.
-    pub at_ms: u64,
+    pub at: Timestamp,
     /// The client that requested the change.
     pub author: Author,
     /// The reason for the change.

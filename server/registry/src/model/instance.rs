@@ -12,6 +12,7 @@ use crate::model::printable::quoted;
 use crate::model::revision::Revision;
 use crate::model::source::{Origin, SourceName};
 use crate::model::text::{Identity, Reason};
+use crate::model::timestamp::Timestamp;
 use crate::model::validation_error::Invalid;
 
 pub use crate::model::metadata::{
@@ -218,8 +219,8 @@ pub struct Instance {
 /// Since when an instance is not ready, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotReady {
-    /// The time since which the instance is not ready, in milliseconds since the Unix epoch.
-    pub since_ms: u64,
+    /// The time since which the instance is not ready.
+    pub since: Timestamp,
     /// What the instance or its source has reported. May be empty.
     pub reason: Reason,
 }
@@ -250,7 +251,7 @@ impl Instance {
     }
 
     /// Updates `not_ready` after a change of the status. Without `reason`, the last one stays.
-    pub(crate) fn record_status(&mut self, at_ms: u64, reason: Option<&Reason>) {
+    pub(crate) fn record_status(&mut self, at: Timestamp, reason: Option<&Reason>) {
         if self.declared_status == DeclaredStatus::Ready && self.suspect_since().is_none() {
             self.not_ready = None;
             return;
@@ -258,7 +259,7 @@ impl Instance {
 
         let not_ready = self.not_ready.get_or_insert_with(|| {
             Box::new(NotReady {
-                since_ms: at_ms,
+                since: at,
                 reason: Reason::default(),
             })
         });

@@ -15,6 +15,7 @@ use crate::model::name::{GroupName, ServiceName};
 use crate::model::revision::Revision;
 use crate::model::route::WHOLE;
 use crate::model::text::{Author, Reason};
+use crate::model::timestamp::Timestamp;
 
 pub use notification::{Notification, NotificationKind};
 pub use plan::{IfHeld, IfNoData, Plan};
@@ -40,10 +41,10 @@ pub struct Rollout {
     pub author: Author,
     /// The reason for the start.
     pub reason: Reason,
-    /// The time of the start, in milliseconds since the Unix epoch.
-    pub started_at_ms: u64,
-    /// The time of the last change of `state` or `step`, in milliseconds since the Unix epoch.
-    pub changed_at_ms: u64,
+    /// The time of the start.
+    pub started_at: Timestamp,
+    /// The time of the last change of `state` or `step`.
+    pub changed_at: Timestamp,
     /// The state.
     pub state: State,
     /// Why the rollout is in its current state.
@@ -70,8 +71,8 @@ pub struct Rollout {
     /// Whether an operator has promoted the rollout although it had stopped for a suspected canary.
     /// The rollout then no longer steps back for that cause.
     pub is_suspicion_overridden: bool,
-    /// The start of the current step, in milliseconds since the Unix epoch.
-    pub step_started_at_ms: u64,
+    /// The start of the current step.
+    pub step_started_at: Timestamp,
     /// The end of the output of a deploy job's last check.
     pub check_output: String,
     /// The newest changes of the rollout that no webhook has received, oldest first.
@@ -92,9 +93,9 @@ pub struct Canary {
     pub controls: Vec<GroupName>,
     /// The ready capacity of the controls before the first step.
     pub control_capacity: u64,
-    /// The end of the baseline, in milliseconds since the Unix epoch. Earlier calls belong to the
+    /// The end of the baseline. Earlier calls belong to the
     /// baseline.
-    pub baseline_until_ms: u64,
+    pub baseline_until: Timestamp,
     /// The newest restarts in the canary and its controls, oldest first.
     pub restarts: Vec<Restart>,
 }

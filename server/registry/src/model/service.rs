@@ -19,6 +19,7 @@ use crate::model::request_record::RequestRecord;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::rollback_point::LastRaise;
+use crate::model::timestamp::Timestamp;
 use crate::model::view::ServiceView;
 
 /// A service with its groups, instances, route and history.
@@ -202,7 +203,7 @@ impl Service {
             route,
             fallback_route: self.fallback_route(),
             route_revision: self.route_revision,
-            first_registration_at_ms: self.first_registration_at_ms(),
+            first_registration_at: self.first_registration_at(),
             groups: self
                 .groups
                 .values()
@@ -214,14 +215,14 @@ impl Service {
         })
     }
 
-    fn first_registration_at_ms(&self) -> Option<u64> {
+    fn first_registration_at(&self) -> Option<Timestamp> {
         let newest = self.history.back()?;
         match newest.kind {
-            ChangeKind::Created => Some(newest.at_ms),
+            ChangeKind::Created => Some(newest.at),
             ChangeKind::Recovered {
-                first_registration_at_ms,
+                first_registration_at,
                 ..
-            } => first_registration_at_ms,
+            } => first_registration_at,
             _ => None,
         }
     }
@@ -278,18 +279,18 @@ impl Service {
                 ..Group::new(name.clone(), instance.lease)
             });
         group.instances += 1;
-        group.left_at_ms = 0;
+        group.left_at = Timestamp::UNIX_EPOCH;
         self.instances.insert(instance);
     }
 
     /// Removes an instance. Keeps its group, even if the group has no instances
     /// left.
-    pub(crate) fn remove_instance(&mut self, id: &InstanceId, at_ms: u64) -> Option<Arc<Instance>> {
+    pub(crate) fn remove_instance(&mut self, id: &InstanceId, at: Timestamp) -> Option<Arc<Instance>> {
         let instance = self.instances.remove(id)?;
         if let Some(group) = self.groups.get_mut(instance.group()) {
             group.instances -= 1;
             if group.instances == 0 {
-                group.left_at_ms = at_ms;
+                group.left_at = at;
             }
         }
         Some(instance)
@@ -367,7 +368,7 @@ impl Service {
         let entry = Arc::new(RouteChange {
             service: self.name.clone(),
             revision: at,
-            at_ms: change.at_ms,
+            at: change.at,
             author: change.author.clone(),
             reason: change.reason.clone(),
             request_id: change.request_id.clone(),
@@ -435,7 +436,7 @@ impl Service {
         let entry = Arc::new(RouteChange {
             service: self.name.clone(),
             revision: at,
-            at_ms: change.at_ms,
+            at: change.at,
             author: change.author.clone(),
             reason: change.reason.clone(),
             request_id: change.request_id.clone(),

@@ -7,6 +7,7 @@ use crate::model::instances::Instances;
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::revision::Revision;
 use crate::model::route::Route;
+use crate::model::timestamp::Timestamp;
 
 /// The route, groups and instances of one service at one revision. A clone only
 /// copies pointers.
@@ -29,10 +30,9 @@ pub struct ServiceView {
     /// The revision of the last change of the route. Requests that change the
     /// route can expect this revision.
     pub route_revision: Revision,
-    /// The time of the first registration, in milliseconds since the Unix
-    /// epoch. Set if `route` still has the weights from a first registration,
+    /// The time of the first registration. Set if `route` still has the weights from a first registration,
     /// here or in a lost cluster.
-    pub first_registration_at_ms: Option<u64>,
+    pub first_registration_at: Option<Timestamp>,
     /// The groups with weight in the service, from the oldest release to the newest.
     pub release_order: Vec<GroupName>,
     /// While the calls are split: the ready capacity of the last group that had all of them.

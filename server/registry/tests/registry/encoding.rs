@@ -10,6 +10,7 @@ use trimtab_registry::command::{Adjustment, Command, ExpireLeases, Expiry, SyncI
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Move};
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::properties::round_trip;
 use crate::rollout::{start, update_rollout};
@@ -45,7 +46,7 @@ fn commands() -> Vec<Command> {
             key: key(3),
             suspect_since: Revision(70_000),
         }],
-        at_ms: 1_700_000_000_000,
+        at: Timestamp::from_millis(1_700_000_000_000),
     };
     vec![
         register("catalog", "v1", "a"),

@@ -5,6 +5,7 @@ use trimtab_registry::event::Event;
 use trimtab_registry::limits::HISTORY_TOTAL_MAX;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
 
@@ -13,15 +14,15 @@ fn group_knows_since_when_it_has_no_instance() {
     let mut world = World::with(&[("v1", 2)]);
     let left_at = |world: &World| {
         let service = world.registry.service(&service("s")).unwrap();
-        service.group(&group("v1")).unwrap().left_at_ms
+        service.group(&group("v1")).unwrap().left_at
     };
-    for (id, expected) in [("v1-0", 0), ("v1-1", LEFT_AT_MS)] {
+    for (id, expected) in [("v1-0", Timestamp::UNIX_EPOCH), ("v1-1", LEFT_AT)] {
         let lease = world.lease("s", id);
         world.apply(&deregister(lease)).unwrap();
         assert_eq!(left_at(&world), expected);
     }
     world.apply(&register("s", "v1", "back")).unwrap();
-    assert_eq!(left_at(&world), 0);
+    assert_eq!(left_at(&world), Timestamp::UNIX_EPOCH);
 }
 
 #[test]

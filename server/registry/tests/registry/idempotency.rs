@@ -6,6 +6,7 @@ use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::text::{Reason, RequestId};
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
 
@@ -114,7 +115,7 @@ fn old_report_of_a_status_does_not_replace_a_newer_one() {
             lease,
             status,
             sequence,
-            at_ms: 0,
+            at: Timestamp::UNIX_EPOCH,
             reason: Reason::default(),
         })
     };
@@ -205,7 +206,7 @@ fn repeated_request_may_differ_in_guards_and_in_what_is_said_of_it() {
     request.expected = Some(Revision(1));
     request.min_ready = Some(7);
     let change = Change {
-        at_ms: 5,
+        at: Timestamp::from_millis(5),
         force: true,
         ..starting(&world, "a")
     };

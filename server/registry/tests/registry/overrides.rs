@@ -1,5 +1,7 @@
 //! Drains and capacities that operators set for instances.
 
+use std::time::Duration;
+
 use trimtab_registry::command::{AdjustInstance, Adjustment, Command};
 use trimtab_registry::instance::{DeclaredStatus, Status};
 use trimtab_registry::outcome::Outcome;
@@ -114,15 +116,15 @@ fn drain_lasts_while_the_instance_is_away() {
 fn end_of_a_drain_does_not_end_a_newer_one() {
     let mut world = World::with(&[("v1", 2)]);
     world
-        .apply(&adjust("s", "v1-0", Adjustment::Drain(Some(1_000))))
+        .apply(&adjust("s", "v1-0", Adjustment::Drain(Some(Duration::from_secs(1)))))
         .unwrap();
     let undrain = |world: &World, id| {
-        let at_ms = change().at_ms;
-        Command::AdjustInstance(world.registry.undrain(service("s"), instance(id), at_ms))
+        let at = change().at;
+        Command::AdjustInstance(world.registry.undrain(service("s"), instance(id), at))
     };
     let late = undrain(&world, "v1-0");
     // An operator drains the instance again before the first drain ends.
-    let longer = adjust("s", "v1-0", Adjustment::Drain(Some(5_000)));
+    let longer = adjust("s", "v1-0", Adjustment::Drain(Some(Duration::from_secs(5))));
     world.apply(&longer).unwrap();
     assert!(matches!(
         world.rejected(&late),

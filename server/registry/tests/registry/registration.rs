@@ -1,5 +1,7 @@
 //! Registration, status and deregistration of instances.
 
+use std::time::Duration;
+
 use trimtab_registry::command::{Adjustment, Command, KnownRoute};
 use trimtab_registry::event::Event;
 use trimtab_registry::history::ChangeKind;
@@ -11,6 +13,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
 
@@ -33,7 +36,7 @@ fn the_first_group_gets_all_and_others_are_dark() {
     assert_eq!(history[0].kind, ChangeKind::Created);
     assert_eq!(history[0].before, None);
     assert_eq!(history[0].revision, Revision(1));
-    assert_eq!(history[0].at_ms, 1_700_000_000_000);
+    assert_eq!(history[0].at, Timestamp::from_millis(1_700_000_000_000));
 }
 
 #[test]
@@ -359,10 +362,10 @@ pub(crate) fn known(cluster: u64, revision: u64, pairs: &[(&str, u32)]) -> Known
     KnownRoute {
         cluster,
         revision: Revision(revision),
-        received_at_ms: 0,
+        received_at: Timestamp::UNIX_EPOCH,
         weights: Weights::new(pairs).unwrap(),
         policy: full_policy(),
-        first_registration_at_ms: None,
+        first_registration_at: None,
         rules: Default::default(),
         bucket_order: Vec::new(),
         release_order: Vec::new(),
@@ -443,8 +446,8 @@ fn newest_report_of_one_cluster_counts() {
 
 #[test]
 fn reported_route_of_a_first_registration_loses_against_any_older_one() {
-    let first_registration = |cluster, at_ms, group| KnownRoute {
-        first_registration_at_ms: Some(at_ms),
+    let first_registration = |cluster, millis, group| KnownRoute {
+        first_registration_at: Some(Timestamp::from_millis(millis)),
         ..known(cluster, 20, &[(group, 10_000)])
     };
     let mut world = World::default();
@@ -468,7 +471,7 @@ fn reported_route_of_a_first_registration_loses_against_any_older_one() {
 fn reported_route_that_is_newer_than_the_first_registration_changes_nothing() {
     let mut world = World::with(&[("v1", 1)]);
     let newer = KnownRoute {
-        received_at_ms: change().at_ms + 1,
+        received_at: change().at.saturating_add(Duration::from_millis(1)),
         ..known(7, 900, &[("v2", 10_000)])
     };
     world.apply(&register_with_route("v2", "a", newer)).unwrap();
@@ -497,7 +500,7 @@ fn reported_route_counts_only_shortly_after_the_first_registration() {
         let Command::Register(mut late) = register_with_route("v1", "a", reported) else {
             panic!("not a registration");
         };
-        late.at_ms = late.at_ms.saturating_add_signed(minutes * MINUTE_MS);
+        late.at = Timestamp::from_millis(late.at.as_millis().saturating_add_signed(minutes * MINUTE_MS));
         world.apply(&Command::Register(late)).unwrap();
         assert_eq!(world.weights("s"), "v2=10000", "after {minutes} minutes");
     }
@@ -506,11 +509,11 @@ fn reported_route_counts_only_shortly_after_the_first_registration() {
 #[test]
 fn instance_that_restarts_is_not_ready_since_its_first_start() {
     let mut world = World::default();
-    for at_ms in [1, 2] {
+    for at in [1, 2].map(Timestamp::from_millis) {
         let Command::Register(mut request) = register("s", "v1", "a") else {
             unreachable!()
         };
-        (request.at_ms, request.instance.status) = (at_ms, DeclaredStatus::Starting);
+        (request.at, request.instance.status) = (at, DeclaredStatus::Starting);
         world.apply(&Command::Register(request)).unwrap();
     }
     let stored = world
@@ -519,5 +522,5 @@ fn instance_that_restarts_is_not_ready_since_its_first_start() {
         .unwrap()
         .instance(&instance("a"))
         .unwrap();
-    assert_eq!(stored.not_ready.as_ref().unwrap().since_ms, 1);
+    assert_eq!(stored.not_ready.as_ref().unwrap().since, Timestamp::from_millis(1));
 }

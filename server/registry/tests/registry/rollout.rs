@@ -12,6 +12,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Cause, Finding, Move, Plan, Rollout, State};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
 
@@ -65,7 +66,7 @@ pub(crate) fn move_request(registry: &Registry, service_name: &str, to: Move) ->
             _ => Finding::new(Cause::Check, "a reason"),
         },
         checkpoint: vec![1, 2, 3].into(),
-        at_ms: 1_700_000_060_000,
+        at: Timestamp::from_millis(1_700_000_060_000),
     }
 }
 
@@ -399,10 +400,10 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
     let known_route = KnownRoute {
         cluster: 7,
         revision: Revision(9),
-        received_at_ms: 0,
+        received_at: Timestamp::UNIX_EPOCH,
         weights: Weights::new(shares).unwrap(),
         policy: Default::default(),
-        first_registration_at_ms: None,
+        first_registration_at: None,
         rules: Default::default(),
         bucket_order: Vec::new(),
         rolled_back: Vec::new(),
@@ -414,7 +415,7 @@ fn deploy_is_still_guarded_after_the_registry_loses_its_data() {
         service: service("s"),
         instance: spec("v1", "v1-0"),
         ttl: Default::default(),
-        at_ms: 0,
+        at: Timestamp::UNIX_EPOCH,
         known_route: Some(Box::new(known_route)),
         started: None,
     };

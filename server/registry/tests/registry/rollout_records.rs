@@ -7,6 +7,7 @@ use trimtab_registry::command::{
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::rollout::NotificationKind::{Completed, Started, SteppedBack};
 use trimtab_registry::rollout::{Action, Exit, Move};
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::rollout::{start, update_rollout};
 use crate::sources::{ready, set};
@@ -28,7 +29,7 @@ impl World {
 #[test]
 fn suspect_instance_has_ended_unless_it_drained_or_returns() {
     let mut world = World::rolling_out();
-    let (at_ms, revision) = (world.rollout().started_at_ms, world.rollout().revision);
+    let (at, revision) = (world.rollout().started_at, world.rollout().revision);
     let leases = ["v2-0", "v2-1", "v2-2", "v3-0"].map(|id| world.lease("s", id));
     world
         .apply(&set_status(leases[2].clone(), DeclaredStatus::Draining))
@@ -40,7 +41,7 @@ fn suspect_instance_has_ended_unless_it_drained_or_returns() {
         let request = ExpireLeases {
             suspect,
             revive,
-            at_ms,
+            at,
             ..ExpireLeases::default()
         };
         world.apply(&expire_leases(request)).unwrap();
@@ -67,8 +68,8 @@ fn each_exit_of_a_pod_during_the_rollout_counts_once() {
     };
     world.send(pods(None));
     world.apply(&start(&[("s", "v2")])).unwrap();
-    let started = world.rollout().started_at_ms;
-    for (at_ms, code, is_new) in [
+    let started = world.rollout().started_at.as_millis();
+    for (millis, code, is_new) in [
         (started - 1, 1, false),
         (started + 1, 2, true),
         (started + 1, 2, false),
@@ -77,7 +78,7 @@ fn each_exit_of_a_pod_during_the_rollout_counts_once() {
         assert_eq!(
             world
                 .send(pods(Some(Exit {
-                    at_ms,
+                    at: Timestamp::from_millis(millis),
                     code: Some(code)
                 })))
                 .0,

@@ -9,6 +9,7 @@ use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rejection::{Missing, Rejection, Requirement, TooFewReady};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{BasisPoints, Weights};
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
 
@@ -413,7 +414,7 @@ fn history_is_bounded() {
     for i in 0..150 {
         let name = if i % 2 == 0 { "v2" } else { "v1" };
         let change = Change {
-            at_ms: i,
+            at: Timestamp::from_millis(i),
             ..change()
         };
         world
@@ -421,6 +422,6 @@ fn history_is_bounded() {
             .unwrap();
     }
     let found = world.registry.service(&service("s")).unwrap();
-    let times: Vec<u64> = found.history().map(|change| change.at_ms).collect();
+    let times: Vec<u64> = found.history().map(|change| change.at.as_millis()).collect();
     assert_eq!((times.len(), times[0], times[99]), (100, 149, 50));
 }

@@ -11,6 +11,7 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::source::SourceNamespace;
 use trimtab_registry::text::Reason;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::properties::round_trip;
 use crate::registration::{known, register_with_route};
@@ -54,7 +55,7 @@ pub(crate) fn set(source: &str, service_name: &str, put: Vec<SyncedInstance>) ->
         remove: Vec::new(),
         known: None,
         identity: Default::default(),
-        at_ms: 1_700_000_000_000,
+        at: Timestamp::from_millis(1_700_000_000_000),
     }
 }
 
@@ -290,7 +291,7 @@ fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source(
     for mut world in [World::default(), second] {
         let mut report = report.clone();
         let found = world.registry.service(&service("s"));
-        report.at_ms = found.map_or(0, |found| found.history().next().unwrap().at_ms);
+        report.at = found.map_or(Timestamp::UNIX_EPOCH, |found| found.history().next().unwrap().at);
         assert_eq!(world.send(report).1, ["t"]);
         assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE v3:ROLLED_BACK");
         assert_eq!(world.status("s", "a"), Some(Status::Draining));
@@ -337,7 +338,7 @@ fn removal_of_a_source_needs_force_if_a_service_has_no_other_instance() {
 #[test]
 fn instance_keeps_the_time_at_which_it_stopped_being_ready() {
     let mut world = World::default();
-    for (at_ms, status, reason, since_ms) in [
+    for (millis, status, reason, since) in [
         (1, Status::Starting, "pulls its image", Some(1)),
         (2, Status::Starting, "crashes", Some(1)),
         (3, Status::Ready, "", None),
@@ -349,7 +350,7 @@ fn instance_keeps_the_time_at_which_it_stopped_being_ready() {
             ..pod("v1", "a", status)
         };
         let command = SyncInstances {
-            at_ms,
+            at: Timestamp::from_millis(millis),
             ..set("prod", "s", vec![put])
         };
         world.apply(&Command::SyncInstances(command)).unwrap();
@@ -361,8 +362,8 @@ fn instance_keeps_the_time_at_which_it_stopped_being_ready() {
             .unwrap();
         let not_ready = stored.not_ready.as_ref();
         assert_eq!(
-            not_ready.map(|own| (own.since_ms, own.reason.as_str())),
-            since_ms.map(|since_ms| (since_ms, reason))
+            not_ready.map(|own| (own.since.as_millis(), own.reason.as_str())),
+            since.map(|since| (since, reason))
         );
     }
 }

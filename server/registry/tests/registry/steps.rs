@@ -1,6 +1,7 @@
 //! Random commands for property tests.
 
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -16,6 +17,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Move, Plan};
 use trimtab_registry::route::{BasisPoints, WHOLE, Weights};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::rollout::{move_request, start_request, update_request};
 use crate::rules::set_rules;
@@ -236,7 +238,7 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
     let adjustment = prop_oneof![
         Just(Adjustment::Drain(None)),
         Just(Adjustment::DrainProcess(7)),
-        Just(Adjustment::Drain(Some(1_000))),
+        Just(Adjustment::Drain(Some(Duration::from_secs(1)))),
         Just(Adjustment::Undrain),
         Just(Adjustment::Capacity(None)),
         (1..=10_000u32).prop_map(|new| Adjustment::Capacity(Some(capacity(new)))),
@@ -392,7 +394,7 @@ impl Step {
                 revive,
                 expire,
             } => Command::ExpireLeases(ExpireLeases {
-                at_ms: 0,
+                at: Timestamp::UNIX_EPOCH,
                 term,
                 suspect: suspect.iter().map(|lease| lease.key(registry)).collect(),
                 revive: revive.iter().map(|lease| lease.key(registry)).collect(),
@@ -464,7 +466,7 @@ impl Step {
                 service: service(service_name),
                 group: group(name),
                 predecessors: true,
-                end_streams_after_ms: 0,
+                end_streams_after: Duration::ZERO,
                 expected: None,
                 change,
             }),

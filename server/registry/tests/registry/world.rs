@@ -1,6 +1,7 @@
 //! A registry under test, and short functions that create and apply commands.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Forget, Register,
@@ -23,6 +24,7 @@ use trimtab_registry::route::{BasisPoints, Weights};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::{Actor, Author, Identity, Reason, RequestId};
+use trimtab_registry::timestamp::Timestamp;
 
 pub(crate) use trimtab_registry::command::Undo;
 
@@ -201,7 +203,7 @@ pub(crate) fn change() -> Change {
             ..Author::default()
         },
         reason: Reason::parse("release").unwrap(),
-        at_ms: 1_700_000_000_000,
+        at: Timestamp::from_millis(1_700_000_000_000),
         ..Change::default()
     }
 }
@@ -271,7 +273,7 @@ pub(crate) fn register_spec(service_name: &str, spec: InstanceSpec) -> Command {
         service: service(service_name),
         instance: spec,
         ttl: Ttl::default(),
-        at_ms: 1_700_000_000_000,
+        at: Timestamp::from_millis(1_700_000_000_000),
         known_route: None,
         started: None,
     })
@@ -291,19 +293,19 @@ pub(crate) fn set_status(lease: LeaseKey, status: DeclaredStatus) -> Command {
         lease,
         status,
         sequence: 0,
-        at_ms: 1_700_000_000_000,
+        at: Timestamp::from_millis(1_700_000_000_000),
         reason: Reason::default(),
     })
 }
 
-/// The time at which instances deregister, in milliseconds since the Unix epoch.
-pub(crate) const LEFT_AT_MS: u64 = 1_700_000_005_000;
+/// The time at which instances deregister.
+pub(crate) const LEFT_AT: Timestamp = Timestamp::from_millis(1_700_000_005_000);
 
 pub(crate) fn deregister(lease: LeaseKey) -> Command {
-    let at_ms = LEFT_AT_MS;
+    let at = LEFT_AT;
     Command::Deregister(Deregister {
         lease,
-        at_ms,
+        at,
         identity: Identity::default(),
         exit_code: None,
     })
@@ -419,7 +421,7 @@ pub(crate) fn teardown(service_name: &str, name: &str, change: Change) -> Comman
         service: service(service_name),
         group: group(name),
         predecessors: false,
-        end_streams_after_ms: 0,
+        end_streams_after: Duration::ZERO,
         expected: None,
         change,
     })

@@ -4,10 +4,12 @@
 //! several instances with it. The evidence is a likelihood ratio of which release each event hit.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use trimtab_proto::v1::MetricUnit;
 use trimtab_registry::name::InstanceId;
 use trimtab_registry::rollout::Restart;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Classification, Context, metric};
@@ -17,7 +19,7 @@ use crate::sides::{Side, Sides};
 use crate::step::{self, LONG_WINDOW, Phase};
 
 /// Ends of different instances within this time of the first are one event.
-const EVENT_MS: u64 = 30_000;
+const EVENT_WINDOW: Duration = Duration::from_secs(30);
 
 /// The alternative: an instance of the canary ends so many times as often.
 const RATIO: f64 = 20.0;
@@ -70,10 +72,10 @@ impl Comparison for Restarts {
             (instances.canary / (instances.canary + instances.control)).max(EVENT_FRACTION_MIN);
         let expected = f64::from(events(&control)) * fraction / (1.0 - fraction);
 
-        let window_ms = (step::interval(&context.rollout.plan) * LONG_WINDOW).as_millis() as u64;
+        let window = step::interval(&context.rollout.plan) * LONG_WINDOW;
         let is_excessive = events(&canary) >= EVENTS_MIN
             && f64::from(events(&canary)) > f64::from(EVENTS_MIN) * expected
-            && context.now_ms.abs_diff(last.exit.at_ms) < window_ms;
+            && context.now.abs_diff(last.exit.at) < window;
 
         let counted_restarts = if instances.canary > 1.0 {
             without_outlier(&canary)
@@ -111,13 +113,13 @@ impl Comparison for Restarts {
 /// Counts the events that these restarts belong to.
 fn events(restarts: &[&Restart]) -> i32 {
     let mut events = 0;
-    let mut started_ms = 0;
+    let mut started = Timestamp::UNIX_EPOCH;
     let mut ended = BTreeSet::new();
     for Restart { instance, exit, .. } in restarts {
         // A second end of one instance is always a new event.
-        if events == 0 || exit.at_ms.abs_diff(started_ms) > EVENT_MS || ended.contains(instance) {
+        if events == 0 || exit.at.abs_diff(started) > EVENT_WINDOW || ended.contains(instance) {
             events += 1;
-            started_ms = exit.at_ms;
+            started = exit.at;
             ended.clear();
         }
         ended.insert(instance);

@@ -56,7 +56,7 @@ fn notifications(world: &World) -> Vec<NotificationKind> {
 
 fn forecast(world: &World) -> Forecast {
     let log = &world.log;
-    Forecast::new(&log.registry, &log.rollout(), &world.history, log.now_ms)
+    Forecast::new(&log.registry, &log.rollout(), &world.history, log.now())
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn in_outage(is_dependency_changed: bool) -> World {
     world.shared_failures = |_| 0.7;
 
     let alarm = AlarmSummary {
-        since_ms: world.log.now_ms,
+        since: world.log.now(),
         errors: 140,
         has_own_cause: false,
     };

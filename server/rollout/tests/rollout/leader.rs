@@ -1,5 +1,7 @@
 //! Rollouts while leaders change, and while replicas restart or do not answer.
 
+use std::time::Duration;
+
 use trimtab_registry::command::{Change, Command, Teardown};
 use trimtab_registry::rollout::{Action, Plan};
 
@@ -120,7 +122,7 @@ fn control_is_torn_down_when_its_time_is_over_whichever_replica_leads() {
         service: "s".parse().unwrap(),
         group: "v1".parse().unwrap(),
         predecessors: false,
-        end_streams_after_ms: 0,
+        end_streams_after: Duration::ZERO,
         expected: None,
         change: Change::default(),
     }));

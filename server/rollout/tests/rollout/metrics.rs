@@ -13,6 +13,7 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::SignalVerdict::{self, Fail, Inconclusive, Pass, Skipped};
 use trimtab_registry::instance::Metadata;
 use trimtab_registry::rollout::{Plan, State};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::Analyzer;
 use trimtab_rollout::finding::{Finding, NoData, ScrapeFailure};
 use trimtab_rollout::reason::Clause;
@@ -136,7 +137,7 @@ impl Bake {
                 registry,
                 &rollout,
                 std::slice::from_ref(&self.reported),
-                self.now.as_millis() as u64,
+                Timestamp::UNIX_EPOCH.saturating_add(self.now),
             );
         }
         self

@@ -32,7 +32,7 @@ fn run(must_not_fall: bool, respond: fn([f64; 2]) -> QueryResult) -> (Summary, V
     let (mut random, mut requested) = (SmallRng::seed_from_u64(1), Vec::new());
     let run = Run::start(Log::new(&["s"], 3), plan, 0, |_, _| ServiceLoad::default());
     let summary = run.finish(0.0, |run, _| {
-        for target in (run.analyzer).due_queries(&run.log.rollout(), &queries, run.log.now_ms) {
+        for target in (run.analyzer).due_queries(&run.log.rollout(), &queries, run.log.now()) {
             let values = [(); 2].map(|()| random.random_range(0.7..1.3));
             run.analyzer.add_query_result(&target, respond(values));
             requested.push(target);
@@ -65,7 +65,7 @@ fn equal_values_pass_and_their_windows_do_not_overlap() {
     assert!(
         requested
             .windows(2)
-            .all(|pair| pair[1].at_ms >= pair[0].at_ms + 60_000)
+            .all(|pair| pair[1].at >= pair[0].at.saturating_add(Duration::from_secs(60)))
     );
     let promql = requested[0].requests.clone().map(|(_, promql)| promql);
     let expected = ["v2", "v1"]

@@ -21,6 +21,7 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{SignalResult, SignalVerdict};
 use trimtab_registry::instance::{Capacity, Metadata};
 use trimtab_registry::rollout::{IfNoData, Plan};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::Analyzer;
 
 use crate::registry::Log;
@@ -146,7 +147,7 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
             &log.registry,
             &rollout,
             &[ServiceLoad::default()],
-            at.as_millis() as u64,
+            Timestamp::UNIX_EPOCH.saturating_add(at),
         );
     }
     analyzer

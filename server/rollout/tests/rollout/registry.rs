@@ -14,6 +14,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Plan, Rollout};
 use trimtab_registry::route::BasisPoints;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::guarantees;
 
@@ -61,7 +62,7 @@ impl Log {
             plan,
             replace: false,
             change: Change {
-                at_ms: self.now_ms,
+                at: self.now(),
                 ..Change::default()
             },
         }));
@@ -119,7 +120,7 @@ impl Log {
             service: service.parse().unwrap(),
             instance,
             ttl: Default::default(),
-            at_ms: self.now_ms,
+            at: self.now(),
             known_route: None,
             started: None,
         }));
@@ -138,7 +139,7 @@ impl Log {
             .lease_key(service.name());
         self.apply(&Command::Deregister(Deregister {
             lease,
-            at_ms: self.now_ms,
+            at: self.now(),
             identity: Default::default(),
             exit_code,
         }));
@@ -180,7 +181,7 @@ impl Log {
             rules: None,
         }];
         let change = Change {
-            at_ms: self.now_ms,
+            at: self.now(),
             ..change
         };
         self.try_apply(&Command::Shift(Shift { shifts, change }))
@@ -209,6 +210,10 @@ impl Log {
             change: Change::default(),
             check_output: None,
         }));
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp::from_millis(self.now_ms)
     }
 
     pub(crate) fn rollout(&self) -> Arc<Rollout> {

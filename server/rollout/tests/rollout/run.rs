@@ -1,6 +1,7 @@
 //! Drives the judge of one rollout, interval by interval, and records what the rollout does.
 
 use prost::Message as _;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
@@ -8,6 +9,7 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 use trimtab_registry::command::{Change, Command, MoveRollout};
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::Analyzer;
 use trimtab_rollout::reason::Reason;
 
@@ -20,7 +22,7 @@ pub(crate) struct Run {
     pub(crate) log: Log,
     pub(crate) analyzer: Analyzer,
     summary: Summary,
-    started_at_ms: u64,
+    started_at: Timestamp,
     history: History,
 }
 
@@ -90,7 +92,7 @@ impl Run {
             }];
             let mut poll = Poll::default();
             poll.add(
-                1,
+                ReplicaId(1),
                 Some(LoadResponse {
                     services,
                     process_id: 1,
@@ -99,7 +101,7 @@ impl Run {
             );
             poll
         };
-        history.add(0, &poll(&sum));
+        history.add(Timestamp::UNIX_EPOCH, &poll(&sum));
         while log.now_ms < 1_000 * seconds {
             let minute = (log.now_ms as f64 / 1e3 - seconds as f64) / 60.0;
             let load = requests(
@@ -111,7 +113,7 @@ impl Run {
             );
             sum = sum.merge(load.groups.values().sum());
             log.now_ms += INTERVAL_MS;
-            history.add(log.now_ms, &poll(&sum));
+            history.add(log.now(), &poll(&sum));
         }
         if plan.is_bake {
             log.shift("s", canary("v2", 25, false));
@@ -134,7 +136,7 @@ impl Run {
             log,
             analyzer,
             summary,
-            started_at_ms: rollout.started_at_ms,
+            started_at: rollout.started_at,
             history,
         }
     }
@@ -149,9 +151,9 @@ impl Run {
     /// The next interval.
     pub(crate) fn moment(&self) -> Moment {
         let rollout = self.log.rollout();
-        let minute = (self.log.now_ms - self.started_at_ms) as f64 / 60e3;
+        let minute = (self.log.now_ms - self.started_at.as_millis()) as f64 / 60e3;
         let share = f64::from(self.log.registry.canary_weight(&rollout.canaries[0])) / 1e4;
-        let at_share_for = (self.log.now_ms - rollout.step_started_at_ms) as f64 / 60e3;
+        let at_share_for = (self.log.now_ms - rollout.step_started_at.as_millis()) as f64 / 60e3;
         let before = self
             .summary
             .shares
@@ -175,7 +177,7 @@ impl Run {
         self.log.now_ms += INTERVAL_MS;
         let (log, rollout) = (&self.log, self.log.rollout());
         self.analyzer
-            .add(&log.registry, &rollout, &[load], log.now_ms);
+            .add(&log.registry, &rollout, &[load], log.now());
         let (to, finding) = self.analyzer.decide(&log.registry, &rollout);
         let is_repeated_hold = to == Move::Hold
             && rollout.finding.cause == finding.cause
@@ -193,7 +195,7 @@ impl Run {
             to,
             finding,
             checkpoint: self.analyzer.checkpoint().encode_to_vec().into(),
-            at_ms: log.now_ms,
+            at: log.now(),
         }));
         self.continue_script();
 

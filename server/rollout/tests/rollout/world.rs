@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_load::causes::AlarmsByService;
 use trimtab_load::dependencies::{Dependencies, Requests, Source};
 use trimtab_load::history::History;
@@ -147,7 +148,7 @@ impl World {
     pub(crate) fn record(&mut self, seconds: u32) {
         for _ in 0..seconds / 5 {
             self.run(5);
-            self.history.add(self.log.now_ms, &self.poll());
+            self.history.add(self.log.now(), &self.poll());
         }
     }
 
@@ -253,7 +254,7 @@ impl World {
         self.teardowns.clear();
         for decision in self
             .controller
-            .analyze(&registry, &poll, &self.alarms, self.log.now_ms)
+            .analyze(&registry, &poll, &self.alarms, self.log.now())
         {
             match decision {
                 Decision::Move(command) => {
@@ -288,7 +289,7 @@ impl World {
 
     pub(crate) fn poll(&self) -> Poll {
         let mut poll = Poll::default();
-        for (id, replica) in (1..).zip(&self.replicas) {
+        for (id, replica) in (1..).map(ReplicaId).zip(&self.replicas) {
             poll.add(
                 id,
                 (!replica.is_unresponsive).then(|| replica.load_response(self.log.now_ms)),

@@ -16,6 +16,7 @@ use trimtab_registry::instance::{
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::text::Identity;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::instance_info::{InstanceInfo, InstanceStatus, LeaseInfo, Port};
 use crate::convert;
@@ -134,7 +135,7 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
         service,
         instance,
         ttl: ttl(info.lease_info.unwrap_or_default())?,
-        at_ms: 0,
+        at: Timestamp::UNIX_EPOCH,
         known_route: None,
         started: None,
     })

@@ -1,6 +1,7 @@
 //! The requests of an instance: register, keepalive, status and deregister.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tonic::Status;
 use tracing::warn;
@@ -12,6 +13,7 @@ use trimtab_registry::instance::{self, DeclaredStatus, Instance, LeaseKey};
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Reason};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::bridge::{Bridge, Forward};
 use super::instance_info::{InstanceInfo, InstanceStatus};
@@ -30,7 +32,7 @@ const DRAIN_REASON: &str = "its status was set by Eureka's API";
 
 /// Of two guessed routes, the one with the earlier time wins. This delay of several centuries is
 /// added to the time of a client without TLS, so that its guess loses against any client with TLS.
-const PLAINTEXT_OFFSET_MS: u64 = 1 << 44;
+const PLAINTEXT_OFFSET: Duration = Duration::from_millis(1 << 44);
 
 #[derive(Debug)]
 pub(super) struct Registrar {
@@ -138,7 +140,7 @@ impl Target<'_> {
             status: DeclaredStatus::Draining,
             reason: Reason::shortened("the application reports that it is not UP"),
             sequence: 0,
-            at_ms: wall_clock::now_ms(),
+            at: wall_clock::now(),
         };
         self.writer().set_status(status).await?;
         Ok(())
@@ -274,7 +276,7 @@ impl Target<'_> {
     }
 
     async fn grant_lease(&self, mut first: Register) -> Result<Revision, Status> {
-        first.at_ms = wall_clock::now_ms();
+        first.at = wall_clock::now();
         let again = if self.registrar.warmup.is_active(self.components()) {
             Reregistration::AfterLostData
         } else {
@@ -303,15 +305,17 @@ impl Target<'_> {
         // `lastDirtyTimestamp` to the present before it registers again.
         let times = [info.last_updated_timestamp, info.last_dirty_timestamp]
             .into_iter()
-            .filter(|at_ms| *at_ms > 0);
-        let started_ms = times.min().map_or(wall_clock::now_ms(), i64::unsigned_abs);
-        let delay_ms = if self.is_plaintext() {
-            PLAINTEXT_OFFSET_MS
+            .filter(|millis| *millis > 0)
+            .map(|millis| Timestamp::from_millis(millis.unsigned_abs()));
+        let started = times.min().unwrap_or_else(wall_clock::now);
+        let delay = if self.is_plaintext() {
+            PLAINTEXT_OFFSET
         } else {
-            0
+            Duration::ZERO
         };
-        let since_ms = started_ms.min(PLAINTEXT_OFFSET_MS) + delay_ms;
-        can_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
+        let latest = Timestamp::UNIX_EPOCH.saturating_add(PLAINTEXT_OFFSET);
+        let since = started.min(latest).saturating_add(delay);
+        can_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since))
     }
 
     /// Ends a drain that was set for an earlier process, as Eureka does. Otherwise a rolling
@@ -346,7 +350,7 @@ impl Target<'_> {
                 identity: self.client.authenticated_identity()?,
             },
             reason: Reason::parse(reason).map_err(from_invalid)?,
-            at_ms: wall_clock::now_ms(),
+            at: wall_clock::now(),
             // Even the last ready instance may be drained, because it could report DOWN as well.
             force: true,
             ..Change::default()

@@ -51,14 +51,12 @@ fn age(components: &Components) -> Duration {
             .instances()
             .any(|instance| is_eureka_instance(instance))
     });
-    let oldest_ms = services
+    let oldest = services
         .flat_map(|service| service.history())
-        .map(|change| change.at_ms)
+        .map(|change| change.at)
         .min();
 
-    let age = Duration::from_millis(
-        oldest_ms.map_or(0, |at_ms| wall_clock::now_ms().saturating_sub(at_ms)),
-    );
+    let age = oldest.map_or(Duration::ZERO, |at| wall_clock::now().saturating_duration_since(at));
     match components.cluster.settles_at {
         // The history is that of the snapshot.
         Some(_) => age.min(components.cluster.started.elapsed()),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::install_snapshot_request::Part;
 use trimtab_proto::internal::v1::peer_server::Peer;
@@ -146,9 +147,9 @@ impl Peer for PeerService {
                 return Ok(Response::new(RaftResponse {}));
             };
 
-            client.require_replica(batch.from_replica)?;
+            client.require_replica(ReplicaId(batch.from_replica))?;
             if batch.cluster_id == handle.cluster_id() {
-                let sender = (batch.from_replica, batch.from_disk);
+                let sender = (ReplicaId(batch.from_replica), batch.from_disk);
                 handle
                     .check_sender(sender, &mut named_sender)
                     .await
@@ -200,8 +201,8 @@ impl Peer for PeerService {
         }
 
         let message = receiver.finish()?;
-        client.require_replica(message.from)?;
-        let sender = (message.from, from_disk);
+        client.require_replica(ReplicaId(message.from))?;
+        let sender = (ReplicaId(message.from), from_disk);
         let mut named_sender = VerifiedSender::default();
         handle
             .check_sender(sender, &mut named_sender)
@@ -218,14 +219,14 @@ impl Peer for PeerService {
     ) -> Result<Response<ForwardKeepalivesResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        client.require_replica(request.from_replica)?;
+        client.require_replica(ReplicaId(request.from_replica))?;
         self.check_cluster(request.cluster_id)?;
 
         let renewed = lease_keys(&request.renewed)?;
         let broken = lease_keys(&request.broken)?;
 
         let lessor = &self.components.instances.lessor;
-        let via = request.from_replica;
+        let via = ReplicaId(request.from_replica);
         let handle = &self.components.cluster.raft;
         let Some(lost) = lessor.renew(handle, via, &renewed).await else {
             return Err(Status::unavailable(format!(
@@ -247,19 +248,19 @@ impl Peer for PeerService {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let mut request = request.into_inner();
         let components = &self.components;
-        client.require_replica(request.from_replica)?;
+        client.require_replica(ReplicaId(request.from_replica))?;
         self.check_cluster(request.cluster_id)?;
 
         if let Some(failure) = request.failure.take() {
             components
                 .cluster
                 .peers
-                .record_failure(request.from_replica, failure);
+                .record_failure(ReplicaId(request.from_replica), failure);
         }
 
         Ok(Response::new(HeartbeatResponse {
             is_stopping: components.cluster.stop.is_cancelled(),
-            leader_if_current: components.cluster.raft.leader_if_current(),
+            leader_if_current: components.cluster.raft.leader_if_current().map(u64::from),
             cluster_version: SUPPORTED,
             outcome_hashes: components.cluster.raft.registry().outcome_hashes().into(),
             ..components.callers.poller.handle_heartbeat(&request)
@@ -287,7 +288,7 @@ impl Peer for PeerService {
     ) -> Result<Response<IdentifyResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let requester = request.into_inner();
-        client.require_replica(requester.replica_id)?;
+        client.require_replica(ReplicaId(requester.replica_id))?;
 
         let handle = &self.components.cluster.raft;
         let local = self.components.cluster.peers.local();
@@ -301,9 +302,9 @@ impl Peer for PeerService {
         let address = membership
             .get(local.id)
             .map(|member| member.address.clone());
-        let requesting_member = membership.get(requester.replica_id);
+        let requesting_member = membership.get(ReplicaId(requester.replica_id));
         let voters = members.roles.voters.iter().filter_map(|id| {
-            let address = membership.get(*id)?.address.clone();
+            let address = membership.get(ReplicaId(*id))?.address.clone();
             let replica_id = *id;
             Some(Voter {
                 replica_id,
@@ -312,7 +313,7 @@ impl Peer for PeerService {
         });
 
         Ok(Response::new(IdentifyResponse {
-            replica_id: local.id,
+            replica_id: local.id.0,
             disk_id: local.contact.disk_id,
             address: address.unwrap_or_else(|| local.contact.address.clone()),
             cluster_id: local.cluster_id,

@@ -66,7 +66,7 @@ impl RegistrationService {
         } else {
             None
         };
-        convert::register(request, tls_identity, wall_clock::now_ms()).map_err(from_invalid)
+        convert::register(request, tls_identity, wall_clock::now()).map_err(from_invalid)
     }
 
     fn registers_again(&self) -> Reregistration {
@@ -201,7 +201,7 @@ impl Registration for RegistrationService {
             .cluster
             .require_registry(&client, request.cluster_id)?;
 
-        let command = convert::set_status(request, wall_clock::now_ms()).map_err(from_invalid)?;
+        let command = convert::set_status(request, wall_clock::now()).map_err(from_invalid)?;
         let Revision(revision) = self.components.writer(&client).set_status(command).await?;
         Ok(Response::new(SetStatusResponse { revision }))
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_load::dependencies::Source;
 use trimtab_load::load::parse_target_group;
 use trimtab_proto::REPORTED_INSTANCES_MAX;
@@ -47,7 +48,7 @@ const STALE_FIELD: [u8; 2] = [STALE_FIELD_NUMBER << 3, 1];
 /// Facts about the replica in the first answer of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicaInfo {
-    pub replica: u64,
+    pub replica: ReplicaId,
     pub cluster: u64,
     /// Time for which the registry still counts as new.
     pub warmup_remaining: Option<Duration>,
@@ -255,7 +256,7 @@ impl WatchStream {
         }
 
         Ok(watch_response::Kind::Welcome(Welcome {
-            replica_id: self.replica.replica,
+            replica_id: self.replica.replica.0,
             report_interval: Some(convert::duration(REPORT_INTERVAL)),
             cluster_id: self.replica.cluster,
             warmup_remaining: self.replica.warmup_remaining.map(convert::duration),

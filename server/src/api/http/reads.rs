@@ -87,9 +87,9 @@ pub(crate) async fn session(
         identity: client.authenticated_identity()?.to_string(),
         can_write: allows(&client.subject, Access::Deploy, client.is_expired()),
         services: services.iter().map(ToString::to_string).collect(),
-        replica_id: components.cluster.id,
+        replica_id: components.cluster.id.0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        at: Some(convert::timestamp(wall_clock::now_ms())),
+        at: Some(convert::timestamp(wall_clock::now())),
     }))
 }
 
@@ -214,13 +214,9 @@ pub(crate) async fn load(
         })?,
         None => SystemTime::UNIX_EPOCH,
     };
-    let since_epoch = after
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
 
     require_service(&components, &service)?;
-    let after_ms = since_epoch.as_millis() as u64;
-    Ok(Json(components.monitor.load_history(&service, after_ms)))
+    Ok(Json(components.monitor.load_history(&service, after.into())))
 }
 
 pub(crate) async fn timeline(

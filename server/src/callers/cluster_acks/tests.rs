@@ -14,17 +14,17 @@ fn v1() -> GroupName {
     GroupName::parse("v1").expect("valid")
 }
 
-fn ack(caller: &str, replica: u64, revision: u64) -> CallerAck {
+fn ack(caller: &str, replica: ReplicaId, revision: u64) -> CallerAck {
     CallerAck {
         caller_id: caller.to_owned(),
         service: catalog().to_string(),
-        replica,
+        replica: replica.0,
         revision,
         ..CallerAck::default()
     }
 }
 
-fn outage(replica: u64, age: Duration) -> Loss {
+fn outage(replica: ReplicaId, age: Duration) -> Loss {
     Loss {
         replica,
         cause: Cause::Hung,
@@ -37,12 +37,12 @@ fn outage(replica: u64, age: Duration) -> Loss {
 #[test]
 fn moved_caller_counts_once_with_its_newest_ack() {
     let mut cluster = ClusterAcks::default();
-    cluster.add_ack(ack("w1", 1, 9));
-    cluster.add_ack(ack("w1", 2, 4));
-    cluster.add_ack(ack("w2", 2, 4));
+    cluster.add_ack(ack("w1", ReplicaId(1), 9));
+    cluster.add_ack(ack("w1", ReplicaId(2), 4));
+    cluster.add_ack(ack("w2", ReplicaId(2), 4));
     let acks = cluster.acks(&[catalog()], 9);
     assert_eq!((acks.callers, acks.confirmed()), (2, 1));
-    assert_eq!(acks.laggards, vec![ack("w2", 2, 4)]);
+    assert_eq!(acks.laggards, vec![ack("w2", ReplicaId(2), 4)]);
     assert!(!acks.complete());
     assert!(cluster.acks(&[catalog()], 4).complete());
 }
@@ -83,9 +83,9 @@ fn calls_in_flight_of_caller_that_moved_count_once() {
 #[test]
 fn group_is_not_idle_while_a_caller_has_reported_nothing_yet() {
     let mut cluster = ClusterAcks::default();
-    cluster.add_ack(ack("w1", 1, 0));
+    cluster.add_ack(ack("w1", ReplicaId(1), 0));
     assert!(!cluster.is_idle(&catalog(), &v1()));
-    cluster.add_ack(ack("w1", 1, 9));
+    cluster.add_ack(ack("w1", ReplicaId(1), 9));
     assert!(cluster.is_idle(&catalog(), &v1()));
 }
 
@@ -96,10 +96,10 @@ fn callers_of_a_replica_unknown_here_are_waited_for() {
         members: vec![3],
         ..AcksResponse::default()
     };
-    cluster.add_response(2, response);
+    cluster.add_response(ReplicaId(2), response);
     let acks = cluster.acks(&[catalog()], 9);
     assert!(acks.reasons_to_wait[0].contains("replica 3 was just added"));
-    cluster.add_response(3, AcksResponse::default());
+    cluster.add_response(ReplicaId(3), AcksResponse::default());
     assert!(cluster.acks(&[catalog()], 9).complete());
 }
 
@@ -107,7 +107,7 @@ fn callers_of_a_replica_unknown_here_are_waited_for() {
 fn replica_that_does_not_answer_is_a_reason_to_wait_at_first_and_a_warning_later() {
     for (age, is_complete) in [(Duration::ZERO, false), (CLIENT_RECONNECT_WINDOW, true)] {
         let mut cluster = ClusterAcks::default();
-        cluster.add_outage(outage(3, age));
+        cluster.add_outage(outage(ReplicaId(3), age));
         let acks = cluster.acks(&[catalog()], 9);
         assert_eq!(acks.complete(), is_complete);
         let reported: Vec<String> = acks
@@ -123,11 +123,11 @@ fn replica_that_does_not_answer_is_a_reason_to_wait_at_first_and_a_warning_later
 fn outage_that_only_another_replica_sees_is_no_reason_to_wait() {
     let mut cluster = ClusterAcks::default();
     let response = AcksResponse {
-        losses: vec![(&outage(3, Duration::ZERO)).into()],
+        losses: vec![(&outage(ReplicaId(3), Duration::ZERO)).into()],
         ..AcksResponse::default()
     };
-    cluster.add_response(2, response);
+    cluster.add_response(ReplicaId(2), response);
     assert!(!cluster.acks(&[catalog()], 9).complete());
-    cluster.add_response(3, AcksResponse::default());
+    cluster.add_response(ReplicaId(3), AcksResponse::default());
     assert!(cluster.acks(&[catalog()], 9).complete());
 }

@@ -33,13 +33,13 @@ fn running(run: u64, clients: u32, xds: u32) -> PollResult {
 
 /// A poll with these answers of replica 1 and 2. Only replica 1 is in the quorum.
 fn poll(lost: &mut LostCallers, now: u64, local: PollResult, other: PollResult) {
-    lost.update(at(now), [(1, local), (2, other)].into(), &[1].into());
+    lost.update(at(now), [(ReplicaId(1), local), (ReplicaId(2), other)].into(), &[ReplicaId(1)].into());
 }
 
 /// Replica 1 has one caller of each kind, and replica 2 has two. Then replica 2 gives this answer
 /// at 10 s.
 fn after(result: PollResult) -> LostCallers {
-    let mut lost = LostCallers::new(1);
+    let mut lost = LostCallers::new(ReplicaId(1));
     poll(&mut lost, 9, running(1, 1, 1), running(2, 2, 2));
     assert!(acks(&lost, 9, counts(0, 0)).complete(), "none is lost");
     poll(&mut lost, 10, running(1, 1, 1), result);
@@ -122,7 +122,7 @@ fn kill_of_a_hung_replica_ends_the_long_wait() {
 #[test]
 fn removal_of_a_hung_replica_does_not_end_it() {
     let mut lost = after(PollResult::Unresponsive);
-    lost.update(at(30), [(1, running(1, 3, 1))].into(), &[1].into());
+    lost.update(at(30), [(ReplicaId(1), running(1, 3, 1))].into(), &[ReplicaId(1)].into());
     assert_eq!(complete_at(&lost, 30, counts(3, 1)), Some(430));
 }
 
@@ -145,10 +145,10 @@ fn teardown_does_not_take_new_xds_callers_for_lost_ones() {
 
 #[test]
 fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
-    for quorum in [BTreeSet::from([1, 2]), BTreeSet::new()] {
+    for quorum in [BTreeSet::from([1, 2].map(ReplicaId)), BTreeSet::new()] {
         let mut lost = after(PollResult::Unresponsive);
         for now in 11..=1_000 {
-            let results = [(1, running(1, 1, 1)), (2, PollResult::Unresponsive)];
+            let results = [(ReplicaId(1), running(1, 1, 1)), (ReplicaId(2), PollResult::Unresponsive)];
             lost.update(at(now), results.into(), &quorum);
         }
         assert_eq!(complete_at(&lost, 1_000, counts(3, 3)), Some(1_008));
@@ -159,31 +159,31 @@ fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
 #[test]
 fn election_does_not_revive_an_old_loss() {
     let mut lost = after(PollResult::Stopped);
-    let results = [(1, running(1, 1, 1)), (2, PollResult::Stopped)];
+    let results = [(ReplicaId(1), running(1, 1, 1)), (ReplicaId(2), PollResult::Stopped)];
     lost.update(at(500), results.into(), &BTreeSet::new());
     assert_eq!(complete_at(&lost, 500, counts(1, 1)), Some(508));
 }
 
 #[test]
 fn restart_keeps_own_callers_and_those_of_a_hung_replica() {
-    let mut before = LostCallers::new(1);
+    let mut before = LostCallers::new(ReplicaId(1));
     poll(&mut before, 9, running(1, 1, 1), running(2, 2, 2));
-    let mut lost = LostCallers::after_restart(1, before.losses_to_persist(at(9), &counts(1, 1)));
-    lost.update(at(60), [(1, running(3, 0, 0))].into(), &BTreeSet::new());
+    let mut lost = LostCallers::after_restart(ReplicaId(1), before.losses_to_persist(at(9), &counts(1, 1)));
+    lost.update(at(60), [(ReplicaId(1), running(3, 0, 0))].into(), &BTreeSet::new());
     assert_eq!(complete_at(&lost, 60, counts(3, 2)), Some(210));
     assert_eq!(complete_at(&lost, 60, counts(3, 3)), Some(68));
 
     let persisted = after(PollResult::Unresponsive).losses_to_persist(at(20), &counts(1, 1));
-    let lost = LostCallers::after_restart(1, persisted);
+    let lost = LostCallers::after_restart(ReplicaId(1), persisted);
     assert_eq!(complete_at(&lost, 0, counts(3, 2)), Some(420));
 
-    let without_file = LostCallers::after_restart(1, Vec::new());
+    let without_file = LostCallers::after_restart(ReplicaId(1), Vec::new());
     assert_eq!(complete_at(&without_file, 0, counts(0, 0)), Some(8));
 }
 
 #[test]
 fn refused_callers_count_once_however_often_they_retry() {
-    let mut lost = LostCallers::new(1);
+    let mut lost = LostCallers::new(ReplicaId(1));
     poll(&mut lost, 9, running(1, 750, 0), running(2, 750, 0));
     for now in 10..=100 {
         lost.record_local(at(now), Cause::Shed, &CallerCounts::default());

@@ -161,7 +161,7 @@ mod tests {
             route: Arc::new(Route::single(group.clone(), RoutePolicy::default())),
             fallback_route: None,
             route_revision: Revision(299),
-            first_registration_at_ms: None,
+            first_registration_at: None,
             release_order: vec![group.clone()],
             baseline: None,
             groups: vec![(group, GroupState::Active)],

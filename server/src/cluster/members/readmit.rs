@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use tonic::Status;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{ReadmitReplicaRequest, ReadmitReplicaResponse};
 use trimtab_registry::text::Identity;
 
@@ -22,7 +23,7 @@ pub(super) async fn readmit(
     request: ReadmitReplicaRequest,
     identity: Identity,
 ) -> Result<ReadmitReplicaResponse, Status> {
-    let id = request.id;
+    let id = ReplicaId(request.id);
     let known = cluster.raft.status().borrow().members.clone();
     let old_disk = known.membership.get(id).map(|member| member.disk_id);
 
@@ -49,13 +50,12 @@ pub(super) async fn readmit(
     }
     Ok(ReadmitReplicaResponse {
         changed,
-        members: members(&cluster),
-        id,
+        members: members(&cluster), id: request.id,
     })
 }
 
 /// Whether a member answers, and has this disk id.
-async fn is_running_with_disk(cluster: &Cluster, id: u64, disk_id: Option<u64>) -> bool {
+async fn is_running_with_disk(cluster: &Cluster, id: ReplicaId, disk_id: Option<u64>) -> bool {
     if id == cluster.id {
         return true;
     }
@@ -69,7 +69,7 @@ async fn find_waiting_replica(
     known: &Membership,
     request: &ReadmitReplicaRequest,
 ) -> Result<Member, Status> {
-    let id = request.id;
+    let id = ReplicaId(request.id);
     let address = match (cluster.peers.address(id), known.former_address(id)) {
         _ if !request.address.is_empty() => request.address.clone(),
         (Some(address), _) => address,

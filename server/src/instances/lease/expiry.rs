@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{Command, ExpireLeases, Expiry};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{LeaseKey, Ttl};
@@ -165,7 +166,7 @@ impl Leases {
     /// Renews leases whose keepalives came through replica `via`. Returns the keys of the leases
     /// that do not exist. That result is reliable only on the leader, because a follower may not
     /// have applied every acknowledged registration yet.
-    pub fn renew(&mut self, now: LeaseTime, via: u64, keys: &[LeaseKey]) -> Vec<LeaseKey> {
+    pub fn renew(&mut self, now: LeaseTime, via: ReplicaId, keys: &[LeaseKey]) -> Vec<LeaseKey> {
         let mut lost = Vec::new();
         for key in keys {
             let Some(lease) = self.leases.get_mut(key) else {
@@ -192,7 +193,7 @@ impl Leases {
 
     /// The keepalive streams of these leases at replica `via` broke. A lease is not affected if its
     /// last keepalive came through another replica.
-    pub fn on_stream_closed(&mut self, now: LeaseTime, via: u64, keys: &[LeaseKey]) {
+    pub fn on_stream_closed(&mut self, now: LeaseTime, via: ReplicaId, keys: &[LeaseKey]) {
         for key in keys {
             self.require_renewal(key, now.after(self.settings.break_grace), Some(via));
         }
@@ -240,7 +241,7 @@ impl Leases {
 
     /// Sets the deadline `by` for the next keepalive of a lease. If the next check of the lease is
     /// later than that deadline, the check is moved to the deadline.
-    fn require_renewal(&mut self, key: &LeaseKey, by: LeaseTime, via: Option<u64>) {
+    fn require_renewal(&mut self, key: &LeaseKey, by: LeaseTime, via: Option<ReplicaId>) {
         let mut is_sooner = false;
         self.update(key, |lease| {
             let is_later = matches!(lease.next_check, NextCheck::At(later) if later > by);

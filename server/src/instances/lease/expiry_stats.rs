@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{ServiceName, Zone};
 
@@ -30,20 +31,20 @@ pub(crate) struct FailureDomain {
 
 /// The replica through which the last keepalive came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct KeepaliveSource(u64);
+pub(crate) struct KeepaliveSource(ReplicaId);
 
 impl KeepaliveSource {
     /// The lease was granted in this leader term, and has had no keepalive yet. The value is free,
     /// because no replica has the id 0.
-    pub(crate) const NONE_YET: Self = Self(0);
+    pub(crate) const NONE_YET: Self = Self(ReplicaId::NONE);
     /// The lease is from an earlier leader term, and has had no keepalive in this one.
-    pub(crate) const NONE_IN_TERM: Self = Self(u64::MAX);
+    pub(crate) const NONE_IN_TERM: Self = Self(ReplicaId(u64::MAX));
 
-    pub(crate) fn via_replica(replica: u64) -> Self {
+    pub(crate) fn via_replica(replica: ReplicaId) -> Self {
         Self(replica)
     }
 
-    pub(crate) fn replica(self) -> Option<u64> {
+    pub(crate) fn replica(self) -> Option<ReplicaId> {
         let is_replica = self != Self::NONE_YET && self != Self::NONE_IN_TERM;
         is_replica.then_some(self.0)
     }

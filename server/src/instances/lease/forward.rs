@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::ForwardKeepalivesRequest;
 use trimtab_registry::instance::LeaseKey;
 
@@ -145,7 +146,7 @@ async fn deliver(
 ) -> Option<Vec<LeaseKey>> {
     let request = ForwardKeepalivesRequest {
         cluster_id: handle.cluster_id(),
-        from_replica: handle.id(),
+        from_replica: handle.id().0,
         renewed: batch.renewed.iter().map(convert::lease_ref).collect(),
         broken: batch.broken.iter().map(convert::lease_ref).collect(),
     };
@@ -178,7 +179,7 @@ async fn deliver(
 /// The part of the consensus status that decides where a batch goes.
 #[derive(Clone, Copy, PartialEq)]
 struct Leadership {
-    leader: Option<u64>,
+    leader: Option<ReplicaId>,
     /// Whether this replica leads and has applied all leases.
     is_caught_up_leader: bool,
 }
@@ -204,7 +205,7 @@ async fn changed_from(known: Leadership, status: &mut watch::Receiver<ConsensusS
 /// Renews the leases here if this replica leads, else at `leader`. `None` if the batch was not
 /// accepted.
 async fn try_deliver(
-    leader: Option<u64>,
+    leader: Option<ReplicaId>,
     request: &ForwardKeepalivesRequest,
     batch: &Batch,
     lessor: &LessorTask,

@@ -8,6 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tracing::{debug, warn};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
@@ -36,7 +37,7 @@ pub struct NoLeader;
 
 #[derive(Debug)]
 pub struct KeepaliveStreams {
-    id: u64,
+    id: ReplicaId,
     lessor: Arc<LessorTask>,
     streams: Mutex<Streams>,
     forwarder: ForwardSender,
@@ -78,11 +79,10 @@ impl Streams {
             .collect();
 
         let key = (service.name().clone(), group.clone());
-        let drain_timeout_ms = service
+        let drain_timeout = service
             .group(group)
-            .map_or(0, |group| group.end_streams_after_ms);
-        if drain_timeout_ms > 0 {
-            let drain_timeout = Duration::from_millis(drain_timeout_ms);
+            .map_or(Duration::ZERO, |group| group.end_streams_after);
+        if !drain_timeout.is_zero() {
             self.draining
                 .begin(Instant::now(), key, drain_timeout, leases);
             return false;
@@ -125,7 +125,7 @@ impl KeepaliveStreams {
     /// Creates the set for replica `id`. Keepalives go to `lessor` if this replica leads, else to
     /// `forwarder`.
     pub fn new(
-        id: u64,
+        id: ReplicaId,
         lessor: Arc<LessorTask>,
         forwarder: ForwardSender,
     ) -> Arc<KeepaliveStreams> {
@@ -261,7 +261,7 @@ impl KeepaliveStreams {
         let mut streams = self.streams();
         streams
             .takeovers
-            .applied(Instant::now(), wall_clock::now_ms(), events);
+            .applied(Instant::now(), wall_clock::now(), events);
         streams.expired.applied(events);
 
         for event in events {
@@ -430,7 +430,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn streams_that_broke_during_a_pause_are_not_reported() {
         let (sender, mut forwarded) = mpsc::channel(1);
-        let streams = KeepaliveStreams::new(1, Arc::default(), sender);
+        let streams = KeepaliveStreams::new(ReplicaId(1), Arc::default(), sender);
         let lease = Catalog::with(&[("v1", 1)]).lease("v1-0");
         for (passed_ms, is_reported) in [
             (0, true),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::LeaseKey;
@@ -85,13 +86,13 @@ impl Lessor {
     ///
     /// A former leader may not know yet that it was replaced. So an unknown lease is lost only if
     /// it is still unknown after a linearizable read.
-    pub fn renew(&mut self, via: u64, leases: &[LeaseKey]) -> Option<Vec<LeaseKey>> {
+    pub fn renew(&mut self, via: ReplicaId, leases: &[LeaseKey]) -> Option<Vec<LeaseKey>> {
         self.leading?;
         Some(self.leases.renew(self.clock.now(), via, leases))
     }
 
     /// The keepalive streams of these leases broke. Returns false if this replica does not lead.
-    pub fn on_stream_closed(&mut self, via: u64, leases: &[LeaseKey]) -> bool {
+    pub fn on_stream_closed(&mut self, via: ReplicaId, leases: &[LeaseKey]) -> bool {
         if self.leading.is_some() {
             self.leases.on_stream_closed(self.clock.now(), via, leases);
         }

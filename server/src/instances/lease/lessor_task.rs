@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::{Level, debug, enabled, info, warn};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{Command, ExpireLeases};
 use trimtab_registry::event::{Event, InstanceChange, InstanceChangeKind};
 use trimtab_registry::instance::LeaseKey;
@@ -76,7 +77,7 @@ impl LessorTask {
     pub async fn renew(
         &self,
         handle: &Handle,
-        via: u64,
+        via: ReplicaId,
         leases: &[LeaseKey],
     ) -> Option<Vec<LeaseKey>> {
         // A leader whose disk blocks does not notice its successor. It would accept keepalives that
@@ -146,7 +147,7 @@ impl LessorTask {
                 continue;
             };
             if let Command::ExpireLeases(changes) = &mut command {
-                changes.at_ms = wall_clock::now_ms();
+                changes.at = wall_clock::now();
                 log_changes(changes);
                 self.log_reasons(changes);
             }
@@ -198,7 +199,7 @@ impl LessorTask {
             lease = %key.lease,
             silent_ms = staleness.duration.as_millis(),
             ttl_ms = staleness.ttl.as_millis(),
-            via_replica = staleness.via,
+            via_replica = staleness.via.map(u64::from),
             missed_grace = staleness.missed_grace,
             "{message}"
         );

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::{ServiceName, Zone};
 
 use super::LeaseSettings;
@@ -20,7 +21,7 @@ pub enum Scope {
     /// The instances of a zone.
     Zone(Zone),
     /// The instances whose last keepalive came through one replica.
-    Replica(u64),
+    Replica(ReplicaId),
     /// The instances without a keepalive since this leader was elected.
     NoKeepaliveInTerm,
 }
@@ -84,7 +85,7 @@ impl MassExpiry {
     }
 
     /// The replica, if all last keepalives came through one.
-    pub fn via_replica(&self) -> Option<u64> {
+    pub fn via_replica(&self) -> Option<ReplicaId> {
         let scopes = std::iter::once(&self.scope).chain(&self.common);
         scopes.into_iter().find_map(|scope| match scope {
             Scope::Replica(replica) => Some(*replica),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::Zone;
 use trimtab_registry::revision::Revision;
 
@@ -100,7 +101,7 @@ pub(crate) struct Staleness {
     pub(crate) duration: Duration,
     pub(crate) ttl: Duration,
     /// The replica through which the last keepalive came, if one came in this leader term.
-    pub(crate) via: Option<u64>,
+    pub(crate) via: Option<ReplicaId>,
     /// Whether the lease has missed the earlier deadline that a broken stream or a reused address
     /// sets.
     pub(crate) missed_grace: bool,
@@ -196,7 +197,7 @@ impl Lease {
     }
 
     /// Whether a keepalive through replica `via` changes only the time of the last keepalive.
-    pub(crate) fn is_steady(&self, leader_term: LeaderTerm, via: u64) -> bool {
+    pub(crate) fn is_steady(&self, leader_term: LeaderTerm, via: ReplicaId) -> bool {
         self.leader_term == leader_term.number
             && self.source == KeepaliveSource::via_replica(via)
             && !self.is_stale()
@@ -219,7 +220,7 @@ impl Lease {
         }
     }
 
-    pub(crate) fn renew(&mut self, now: LeaseTime, via: u64) {
+    pub(crate) fn renew(&mut self, now: LeaseTime, via: ReplicaId) {
         self.renewed = now;
         self.source = KeepaliveSource::via_replica(via);
         if self.flags.is_some() {
@@ -238,7 +239,7 @@ impl Lease {
 
     /// Sets a deadline for the next keepalive. If `via` is set and the last keepalive came through
     /// another replica, nothing changes. Returns whether the deadline was set.
-    pub(crate) fn require_renewal(&mut self, by: LeaseTime, via: Option<u64>) -> bool {
+    pub(crate) fn require_renewal(&mut self, by: LeaseTime, via: Option<ReplicaId>) -> bool {
         let source = self.source.replica();
         let elsewhere = via.is_some() && source.is_some() && source != via;
         if !elsewhere {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{
     Command, Deregister, ExpireLeases, Register, RegisterBatch, SetStatus,
 };
@@ -14,6 +15,7 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::expiry::LEASES_PER_COMMAND_MAX;
 use super::{LeaseSettings, LeaseTime, Leases, Lessor};
@@ -47,7 +49,7 @@ fn step(lessor: &mut Lessor, registry: &mut Registry) {
 }
 
 /// The replica through which keepalives come by default.
-const LOCAL_REPLICA: u64 = 1;
+const LOCAL_REPLICA: ReplicaId = ReplicaId(1);
 
 /// The leases of a leader, and the registry to which its commands are applied.
 struct Leader {
@@ -74,7 +76,7 @@ fn registration(zone: &str, service: &str, id: &str) -> Register {
             registered_by: Identity::default(),
         },
         ttl: Ttl::from_millis(TTL.as_millis() as u64).unwrap(),
-        at_ms: 0,
+        at: Timestamp::UNIX_EPOCH,
         known_route: None,
         started: None,
     }
@@ -297,9 +299,9 @@ fn new_leader_ignores_broken_streams_of_leases_without_keepalives() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     let keys = std::slice::from_ref(&key);
-    leader.leases.renew(leader.now, 1, keys);
+    leader.leases.renew(leader.now, ReplicaId(1), keys);
     leader.leases.become_leader(leader.now, TERM);
-    leader.leases.on_stream_closed(leader.now, 2, keys);
+    leader.leases.on_stream_closed(leader.now, ReplicaId(2), keys);
     leader.advance(Duration::from_millis(500));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
@@ -324,14 +326,14 @@ fn broken_stream_is_ignored_after_the_lease_moved_to_another_replica() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     let keys = std::slice::from_ref(&key);
-    leader.leases.renew(leader.now, 1, keys);
-    leader.leases.renew(leader.now, 2, keys);
-    leader.leases.on_stream_closed(leader.now, 1, keys);
+    leader.leases.renew(leader.now, ReplicaId(1), keys);
+    leader.leases.renew(leader.now, ReplicaId(2), keys);
+    leader.leases.on_stream_closed(leader.now, ReplicaId(1), keys);
     leader.advance(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
 
-    leader.leases.on_stream_closed(leader.now, 2, keys);
+    leader.leases.on_stream_closed(leader.now, ReplicaId(2), keys);
     leader.advance(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));

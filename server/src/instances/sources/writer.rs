@@ -100,7 +100,7 @@ impl SourceWriter {
         };
 
         let handle = &self.cluster.raft;
-        let at_ms = wall_clock::now_ms();
+        let at = wall_clock::now();
         let is_from_other_cluster = |known: &KnownService| {
             known
                 .route
@@ -110,7 +110,7 @@ impl SourceWriter {
         let known = set
             .known
             .filter(is_from_other_cluster)
-            .map(|known| convert::reported_service(known, at_ms));
+            .map(|known| convert::reported_service(known, at));
 
         let mut put = self.valid_instances(&service, set.instances, &mut result.rejected);
         if self.key.source.is_link() {
@@ -133,7 +133,7 @@ impl SourceWriter {
             remove: Vec::new(),
             known: known.transpose().map_err(from_invalid)?.map(Box::new),
             identity: self.identity.clone(),
-            at_ms,
+            at,
         };
         let chunks = handle.read(|registry| registry.difference(complete));
         for mut chunk in chunks.await? {

@@ -7,6 +7,7 @@ use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::notice::Verb;
 use trimtab_registry::printable::quoted;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::{action, alarm, since};
 use crate::callers::connected::acked_revisions::CallerCount;
@@ -33,7 +34,7 @@ pub(super) fn late(
     service: &ServiceName,
     callers: &CallerFacts<'_>,
     changes: &[(u64, Duration)],
-    now_ms: u64,
+    now: Timestamp,
 ) -> Option<Alarm> {
     let count = &callers.count;
     let late_for = count.lowest_behind.iter().filter_map(|(seconds, lowest)| {
@@ -53,7 +54,7 @@ pub(super) fn late(
         alarm(AlarmKind::CallersLagging, message)
     };
     Some(Alarm {
-        since: since(now_ms, longest),
+        since: since(now, longest),
         ..raised
     })
 }
@@ -133,7 +134,7 @@ mod tests {
             &ServiceName::parse("catalog").unwrap(),
             &callers,
             &changes,
-            1_000_000,
+            Timestamp::from_millis(1_000_000),
         )
     }
 

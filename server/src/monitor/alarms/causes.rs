@@ -10,6 +10,7 @@ use trimtab_load::causes::{
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 /// The most affected services that an alarm lists.
 const AFFECTED_MAX: usize = 20;
@@ -28,14 +29,14 @@ pub(in crate::monitor) struct Incidents {
 /// service, the later one counts. An alarm without a start counts as new.
 pub(in crate::monitor) fn degraded<'a>(
     services: impl IntoIterator<Item = &'a DescribeResponse>,
-    now_ms: u64,
+    now: Timestamp,
 ) -> AlarmsByService {
     let mut degraded = AlarmsByService::new();
     for service in services {
         let Ok(name) = ServiceName::parse(&service.service) else {
             continue;
         };
-        match degradation(service, now_ms) {
+        match degradation(service, now) {
             Some(degradation) => degraded.insert(name, degradation),
             None => degraded.remove(&name),
         };
@@ -43,18 +44,18 @@ pub(in crate::monitor) fn degraded<'a>(
     degraded
 }
 
-fn degradation(service: &DescribeResponse, now_ms: u64) -> Option<AlarmSummary> {
-    let start_ms = |alarm: &Alarm| {
+fn degradation(service: &DescribeResponse, now: Timestamp) -> Option<AlarmSummary> {
+    let start = |alarm: &Alarm| {
         let seconds = alarm
             .since
             .and_then(|since| u64::try_from(since.seconds).ok());
-        seconds.map_or(now_ms, |seconds| seconds.saturating_mul(1_000))
+        seconds.map_or(now, Timestamp::from_secs)
     };
-    let since_ms = service
+    let since = service
         .alarms
         .iter()
         .filter(|alarm| is_health_alarm(alarm))
-        .map(start_ms)
+        .map(start)
         .min()?;
 
     // The releases of a service share their dependencies. So if only one of them fails, that
@@ -66,7 +67,7 @@ fn degradation(service: &DescribeResponse, now_ms: u64) -> Option<AlarmSummary> 
         kind => kind == AlarmKind::ServiceDown,
     });
     Some(AlarmSummary {
-        since_ms,
+        since,
         errors: service.totals.unwrap_or_default().errors,
         has_own_cause,
     })
@@ -92,9 +93,9 @@ impl Incidents {
     pub(in crate::monitor) fn find<'a>(
         services: impl Iterator<Item = &'a DescribeResponse> + Clone,
         failed_requests: &FailedRequests,
-        now_ms: u64,
+        now: Timestamp,
     ) -> Self {
-        let degraded = degraded(services.clone(), now_ms);
+        let degraded = degraded(services.clone(), now);
         let failing: BTreeSet<&str> = services
             .filter(|service| {
                 service
@@ -124,7 +125,7 @@ impl Incidents {
         &self,
         service: &mut DescribeResponse,
         registry: &Registry,
-        now_ms: u64,
+        now: Timestamp,
     ) {
         let name = ServiceName::parse(&service.service).ok();
         let Some((name, degradation)) = name.and_then(|name| self.degraded.get_key_value(&name))
@@ -153,7 +154,7 @@ impl Incidents {
         let changes = std::iter::once(name)
             .chain(affected.iter().copied())
             .filter_map(|changed| {
-                RecentChange::newest(registry, changed, degradation.since_ms, now_ms)
+                RecentChange::newest(registry, changed, degradation.since, now)
             })
             .take(CHANGES_MAX);
 

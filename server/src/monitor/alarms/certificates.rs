@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use humantime::format_rfc3339_seconds;
 use trimtab_proto::v1::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, ExpiringCertificate, ReplicaStatus, Severity};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_tls::credentials::{self, CA_FILE};
 use trimtab_tls::{Role, RoleMapping};
 
@@ -81,7 +82,7 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
 
     let replace = format!("Replace the files in {directory}");
     let due = |due_at: u64, expiry: u64, message: String| Alarm {
-        since: Some(convert::timestamp(due_at.saturating_mul(1_000))),
+        since: Some(convert::timestamp(Timestamp::from_secs(due_at))),
         ..replica_alarm(id, expiry_alarm_kind(expiry, now), message)
     };
 
@@ -95,7 +96,7 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
 
     let role = tls.roles.role(loaded.identity());
     let matches_replica = match role {
-        Some(Role::Replica(cert_id)) => cert_id.is_none_or(|cert_id| cert_id == id),
+        Some(Role::Replica(cert_id)) => cert_id.is_none_or(|cert_id| cert_id == id.0),
         _ => false,
     };
     if !matches_replica {
@@ -106,7 +107,7 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
         );
         alarms.push(Alarm {
             advice: replace.clone(),
-            action: command(issue_command(&Role::Replica(Some(id)))),
+            action: command(issue_command(&Role::Replica(Some(id.0)))),
             ..replica_alarm(id, AlarmKind::CertificateInvalid, message)
         });
     }

@@ -1,7 +1,9 @@
 //! Alarms that follow from the status of the replicas (pure).
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::duration;
 use trimtab_proto::v1::{Alarm, AlarmKind, ReplicaRole, ReplicaStatus};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::replica::near_quota;
 use super::{certificates, mass_expiry, replica_alarm, since};
@@ -21,12 +23,12 @@ const CONNECTION_HEADROOM_DIVISOR: u64 = 10;
 pub(in crate::monitor) fn alarms(
     consensus: &ConsensusStatus,
     replicas: &[ReplicaStatus],
-    now_ms: u64,
+    now: Timestamp,
 ) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     alarms.extend(no_leader(consensus, replicas));
     for replica in replicas {
-        alarms.extend(out_of_service(replica).or_else(|| lagging(replica, replicas, now_ms)));
+        alarms.extend(out_of_service(replica).or_else(|| lagging(replica, replicas, now)));
         alarms.extend(audit_log_failing(replica));
         alarms.extend(disk_low(replica));
         alarms.extend(connections_low(replica));
@@ -34,20 +36,20 @@ pub(in crate::monitor) fn alarms(
     }
 
     alarms.extend(near_quota(consensus.snapshot_bytes));
-    alarms.extend(mass_expiry::cluster_alarms(replicas, now_ms));
+    alarms.extend(mass_expiry::cluster_alarms(replicas, now));
     let sources = replicas.iter().flat_map(|replica| &replica.sources);
-    alarms.extend(sources.flat_map(|source| super::sources::stale_alarms(source, now_ms)));
-    alarms.extend(certificates::cluster_alarms(replicas, now_ms / 1_000));
+    alarms.extend(sources.flat_map(|source| super::sources::stale_alarms(source, now)));
+    alarms.extend(certificates::cluster_alarms(replicas, now.as_secs()));
     alarms
 }
 
 /// The replica that reports to be the leader, in the highest term.
-pub(crate) fn self_declared_leader(replicas: &[ReplicaStatus]) -> Option<u64> {
+pub(crate) fn self_declared_leader(replicas: &[ReplicaStatus]) -> Option<ReplicaId> {
     let leaders = replicas
         .iter()
         .filter(|replica| replica.role() == ReplicaRole::Leader);
     let newest = leaders.max_by_key(|replica| replica.term);
-    newest.map(|replica| replica.id)
+    newest.map(|replica| ReplicaId(replica.id))
 }
 
 fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
@@ -93,12 +95,12 @@ fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
     } else {
         return None;
     };
-    Some(replica_alarm(*id, kind, message))
+    Some(replica_alarm(ReplicaId(*id), kind, message))
 }
 
-fn lagging(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> Option<Alarm> {
+fn lagging(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now: Timestamp) -> Option<Alarm> {
     let id = replica.id;
-    let build_alarm = |message| replica_alarm(id, AlarmKind::ReplicaLagging, message);
+    let build_alarm = |message| replica_alarm(ReplicaId(id), AlarmKind::ReplicaLagging, message);
 
     let reports_stuck = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
     if let Some(leader) = replicas.iter().find(reports_stuck) {
@@ -115,7 +117,7 @@ fn lagging(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> 
     if !replica.caught_up {
         let uptime = replica.uptime.as_ref().and_then(duration::parse);
         return Some(Alarm {
-            since: uptime.and_then(|uptime| since(now_ms, uptime)),
+            since: uptime.and_then(|uptime| since(now, uptime)),
             ..build_alarm(format!("replica {id} has not caught up since it started"))
         });
     }
@@ -131,7 +133,7 @@ fn audit_log_failing(replica: &ReplicaStatus) -> Option<Alarm> {
     (!problem.is_empty()).then(|| {
         let message =
             format!("replica {id} cannot write its audit file, and changes continue: {problem}");
-        replica_alarm(id, AlarmKind::AuditLogFailing, message)
+        replica_alarm(ReplicaId(id), AlarmKind::AuditLogFailing, message)
     })
 }
 
@@ -144,7 +146,7 @@ fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
     let message = format!("replica {id} has {mebibytes} MiB left on the disk with its data");
     Some(Alarm {
         advice: "Make room. When the disk is full, the replica halts".to_owned(),
-        ..replica_alarm(id, AlarmKind::ReplicaDisk, message)
+        ..replica_alarm(ReplicaId(id), AlarmKind::ReplicaDisk, message)
     })
 }
 
@@ -157,7 +159,7 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
             format!("replica {id} has {open} of at most {max} connections, and refuses more");
         Alarm {
             advice: "Find the clients that open them, or raise its limit of open files".to_owned(),
-            ..replica_alarm(id, AlarmKind::Overloaded, message)
+            ..replica_alarm(ReplicaId(id), AlarmKind::Overloaded, message)
         }
     })
 }
@@ -187,7 +189,7 @@ fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<A
                  the replicas. Its log has the cause",
                 replica.address
             ),
-            ..replica_alarm(id, AlarmKind::ReplicaUnreachable, message)
+            ..replica_alarm(ReplicaId(id), AlarmKind::ReplicaUnreachable, message)
         }
     })
 }
@@ -210,10 +212,10 @@ mod tests {
 
     fn alarms_with(leader_id: u64, replicas: &[ReplicaStatus]) -> Vec<String> {
         let consensus = ConsensusStatus {
-            id: 1,
+            id: ReplicaId(1),
             role: Role::Follower,
             term: 2,
-            leader_id,
+            leader_id: ReplicaId(leader_id),
             followers: Vec::new(),
             stuck_followers: Vec::new(),
             contradicted_by: None,
@@ -232,7 +234,7 @@ mod tests {
             removed: false,
             fatal: None,
         };
-        texts(alarms(&consensus, replicas, 0))
+        texts(alarms(&consensus, replicas, Timestamp::UNIX_EPOCH))
     }
 
     #[test]

@@ -7,6 +7,7 @@ use trimtab_registry::instance::Status;
 use trimtab_registry::name::InstanceId;
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::route::WHOLE;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, since};
@@ -48,7 +49,7 @@ pub(super) fn too_small(small: &TooFewReady) -> Alarm {
 pub(super) fn lost_capacity(
     groups: &[GroupStatus],
     loss: Option<(u64, Duration)>,
-    now_ms: u64,
+    now: Timestamp,
 ) -> Option<Alarm> {
     let (before, ago) = loss?;
     let group = groups
@@ -66,7 +67,7 @@ pub(super) fn lost_capacity(
         );
         Alarm {
             group: name.clone(),
-            since: since(now_ms, ago),
+            since: since(now, ago),
             advice: format!("Start instances of {name}"),
             ..alarm(AlarmKind::TooFewInstances, message)
         }
@@ -98,7 +99,7 @@ mod tests {
             ..GroupStatus::default()
         };
         let loss = Some((1_000, Duration::from_secs(40)));
-        let alarm = |group| lost_capacity(&[group], loss, 100_000);
+        let alarm = |group| lost_capacity(&[group], loss, Timestamp::from_millis(100_000));
         let raised = alarm(group(300, 0)).expect("an alarm");
         assert_eq!(
             raised.to_string(),
@@ -107,6 +108,6 @@ mod tests {
         assert_eq!(raised.since.map(|since| since.seconds), Some(60));
         assert_eq!(alarm(group(800, 0)), None);
         assert_eq!(alarm(group(300, 2)), None);
-        assert_eq!(lost_capacity(&[group(300, 0)], None, 0), None);
+        assert_eq!(lost_capacity(&[group(300, 0)], None, Timestamp::UNIX_EPOCH), None);
     }
 }

@@ -3,6 +3,7 @@
 use trimtab_proto::duration;
 use trimtab_proto::v1::{Alarm, AlarmKind, MassExpiry, ReplicaStatus};
 use trimtab_registry::name::{ServiceName, Zone};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::{alarm, command, since};
 use crate::convert;
@@ -39,7 +40,7 @@ fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
     MassExpiry {
         service: mass_expiry.service.to_string(),
         zone: mass_expiry.zone().map(Zone::to_string).unwrap_or_default(),
-        via_replica: mass_expiry.via_replica().unwrap_or_default(),
+        via_replica: mass_expiry.via_replica().unwrap_or_default().0,
         delayed: u32::try_from(mass_expiry.delayed).unwrap_or(u32::MAX),
         suspect: mass_expiry.stale,
         leases: mass_expiry.leases,
@@ -50,21 +51,21 @@ fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
 }
 
 /// The alarm in a response about the service.
-pub(super) fn service_alarm(mass_expiry: &MassExpiry, now_ms: u64) -> Alarm {
+pub(super) fn service_alarm(mass_expiry: &MassExpiry, now: Timestamp) -> Alarm {
     let age = mass_expiry.age.as_ref().and_then(duration::parse);
     Alarm {
         service: mass_expiry.service.clone(),
-        since: age.and_then(|age| since(now_ms, age)),
+        since: age.and_then(|age| since(now, age)),
         ..alarm(AlarmKind::MassExpiry, &mass_expiry.reason)
     }
 }
 
 /// Alarms about delayed removals of all replicas.
-pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now_ms: u64) -> Vec<Alarm> {
+pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now: Timestamp) -> Vec<Alarm> {
     let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
     let listed = mass_expiries().take(LISTED_MAX).map(|mass_expiry| Alarm {
         message: format!("service {}: {}", mass_expiry.service, mass_expiry.reason),
-        ..service_alarm(mass_expiry, now_ms)
+        ..service_alarm(mass_expiry, now)
     });
     let mut alarms: Vec<Alarm> = listed.collect();
 

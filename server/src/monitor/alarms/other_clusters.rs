@@ -1,5 +1,6 @@
 //! Alarms about replicas and instances of another cluster that are connected to this replica.
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 
 use super::replica_alarm;
@@ -27,7 +28,7 @@ pub(super) fn alarm(monitor: &Monitor) -> Option<Alarm> {
 
 /// A member of another cluster sends Raft messages to replica `local_id`. It has no action, because the
 /// operator must choose a cluster.
-pub(crate) fn member_alarm(local_id: u64, member: &OtherMember) -> Alarm {
+pub(crate) fn member_alarm(local_id: ReplicaId, member: &OtherMember) -> Alarm {
     let OtherMember {
         id,
         cluster_id,
@@ -49,7 +50,7 @@ pub(crate) fn member_alarm(local_id: u64, member: &OtherMember) -> Alarm {
 }
 
 /// A configured peer of replica `local_id` belongs to another cluster.
-pub(crate) fn peer_alarm(local_id: u64, local_cluster_id: u64, peer: &OtherPeer) -> Alarm {
+pub(crate) fn peer_alarm(local_id: ReplicaId, local_cluster_id: u64, peer: &OtherPeer) -> Alarm {
     let OtherPeer {
         address,
         cluster_id,
@@ -68,7 +69,7 @@ pub(crate) fn peer_alarm(local_id: u64, local_cluster_id: u64, peer: &OtherPeer)
     }
 }
 
-fn request_alarm(local_id: u64, request: &OtherRequest) -> Alarm {
+fn request_alarm(local_id: ReplicaId, request: &OtherRequest) -> Alarm {
     let OtherRequest { cluster_id, client } = request;
     let message = format!(
         "an instance of another cluster, {cluster_id:016x}, sends requests to replica {local_id}: {client}"

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::printable::quoted;
 
@@ -52,7 +53,7 @@ pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) 
         .collect()
 }
 
-fn stale(id: u64) -> Alarm {
+fn stale(id: ReplicaId) -> Alarm {
     let message = format!(
         "replica {id} has no leader: no changes are possible, and this may be old. Calls continue"
     );

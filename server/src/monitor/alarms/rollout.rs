@@ -1,20 +1,23 @@
 //! Alarms about a live rollout (pure).
 
+use std::time::Duration;
+
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::notice::Verb;
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Rollout, SAFE_SHARE_MAX, State};
 use trimtab_registry::service::Service;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::stored_checkpoint;
 
 use super::{action, alarm, command};
 use crate::convert;
 
 /// The time in which a job begins a check and reports its result, besides the check itself.
-const CHECK_GRACE_MS: u64 = 5_000;
+const CHECK_GRACE: Duration = Duration::from_secs(5);
 
 /// The alarms of a live rollout that concern one of its services.
-pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u64) -> Vec<Alarm> {
+pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now: Timestamp) -> Vec<Alarm> {
     let Some(canary) = rollout.canary(service.name()) else {
         return Vec::new();
     };
@@ -28,7 +31,7 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
         alarms.push(Alarm {
             details: vec![format!("The reason: {}", rollout.finding.message)],
             group: group.to_string(),
-            since: Some(convert::timestamp(rollout.changed_at_ms)),
+            since: Some(convert::timestamp(rollout.changed_at)),
             advice: "To see its signals, and then promote or abort it".to_owned(),
             action: action(Verb::RolloutStatus, name, ""),
             ..alarm(AlarmKind::RolloutHeld, message)
@@ -36,14 +39,15 @@ pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now_ms: u
     }
 
     let limit = rollout.plan.check_timeout_seconds;
-    let due_ms = rollout.changed_at_ms + u64::from(limit) * 1_000 + CHECK_GRACE_MS;
-    if rollout.state == State::Paused && rollout.finding.cause == Cause::Check && now_ms > due_ms {
+    let timeout = Duration::from_secs(limit.into()) + CHECK_GRACE;
+    let due = rollout.changed_at.saturating_add(timeout);
+    if rollout.state == State::Paused && rollout.finding.cause == Cause::Check && now > due {
         let message = format!(
             "the rollout of {group} has waited for the check of its deploy job for more than {limit} s"
         );
         alarms.push(Alarm {
             group: group.to_string(),
-            since: Some(convert::timestamp(due_ms)),
+            since: Some(convert::timestamp(due)),
             advice: "If that job has ended, run the check in a new one".to_owned(),
             action: command(format!(
                 "trimtab rollout wait {name} {group} --check COMMAND"

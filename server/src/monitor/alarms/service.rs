@@ -63,7 +63,7 @@ pub(in crate::monitor) fn alarms(
         service,
         callers,
         &stored.changes,
-        details.now_ms,
+        details.now,
     ));
     alarms
 }
@@ -106,7 +106,7 @@ fn add_failing_requests(
 fn add_registration_problems(alarms: &mut Vec<Alarm>, details: &ServiceDetails) {
     let stored = &details.stored;
     for expiry in &details.mass_expiries {
-        alarms.push(mass_expiry::service_alarm(expiry, details.now_ms));
+        alarms.push(mass_expiry::service_alarm(expiry, details.now));
     }
     alarms.extend(stored.too_small.iter().map(instances::too_small));
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
@@ -128,7 +128,7 @@ fn add_lost_instances(
     alarms.extend(instances::lost_capacity(
         groups,
         details.loss,
-        details.now_ms,
+        details.now,
     ));
 }
 

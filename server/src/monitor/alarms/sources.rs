@@ -7,6 +7,7 @@ use trimtab_registry::notice::Verb;
 use trimtab_registry::plural::pluralize;
 use trimtab_registry::printable::quoted;
 use trimtab_registry::source::SourceName;
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm, command, since};
@@ -16,7 +17,7 @@ use super::{action, alarm, command, since};
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
 pub(in crate::monitor) fn is_stale(source: &SourceStatus) -> bool {
-    source.stale_for() >= Some(STALE_AFTER) || stale_alarms(source, 0).next().is_some()
+    source.stale_for() >= Some(STALE_AFTER) || stale_alarms(source, Timestamp::UNIX_EPOCH).next().is_some()
 }
 
 /// Whether a source is a link. A silent link gets no alarm here, because each service that allows
@@ -28,18 +29,18 @@ fn is_link(source: &str) -> bool {
 /// The alarms of a source and of its namespaces.
 pub(in crate::monitor) fn stale_alarms(
     source: &SourceStatus,
-    now_ms: u64,
+    now: Timestamp,
 ) -> impl Iterator<Item = Alarm> {
     let namespace_alarms = source
         .stale_namespaces
         .iter()
-        .filter_map(move |namespace| namespace_alarm(&source.name, namespace, now_ms));
-    source_alarm(source, now_ms)
+        .filter_map(move |namespace| namespace_alarm(&source.name, namespace, now));
+    source_alarm(source, now)
         .into_iter()
         .chain(namespace_alarms)
 }
 
-fn namespace_alarm(source: &str, namespace: &StaleNamespace, now_ms: u64) -> Option<Alarm> {
+fn namespace_alarm(source: &str, namespace: &StaleNamespace, now: Timestamp) -> Option<Alarm> {
     let StaleNamespace {
         name,
         instances,
@@ -70,12 +71,12 @@ fn namespace_alarm(source: &str, namespace: &StaleNamespace, now_ms: u64) -> Opt
         )],
         advice: advice.to_owned(),
         action: command(format!("trimtab source remove {source}/{name}")),
-        since: time.and_then(|time| since(now_ms, time)),
+        since: time.and_then(|time| since(now, time)),
         ..alarm(AlarmKind::SourceStale, message)
     })
 }
 
-fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
+fn source_alarm(source: &SourceStatus, now: Timestamp) -> Option<Alarm> {
     if is_link(&source.name) {
         return None;
     }
@@ -113,7 +114,7 @@ fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
     };
 
     Some(Alarm {
-        since: since(now_ms, time),
+        since: since(now, time),
         details: vec![effect],
         ..alarm
     })
@@ -123,7 +124,7 @@ fn source_alarm(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
 pub(in crate::monitor) fn service_alarms(
     view: &ServiceView,
     sources: &[SourceStatus],
-    now_ms: u64,
+    now: Timestamp,
 ) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     for source in sources {
@@ -134,14 +135,14 @@ pub(in crate::monitor) fn service_alarms(
                 .filter(|origin| origin.from.source.as_str() == source.name)
         };
         if origins().next().is_some() {
-            alarms.extend(source_alarm(source, now_ms));
+            alarms.extend(source_alarm(source, now));
         }
 
         let namespaces = source.stale_namespaces.iter().filter(|namespace| {
             origins().any(|origin| origin.from.namespace.as_str() == namespace.name)
         });
         alarms.extend(
-            namespaces.filter_map(|namespace| namespace_alarm(&source.name, namespace, now_ms)),
+            namespaces.filter_map(|namespace| namespace_alarm(&source.name, namespace, now)),
         );
     }
     alarms
@@ -175,7 +176,7 @@ mod tests {
                 problem: problem.into(),
                 ..SourceStatus::default()
             };
-            source_alarm(&source, 100_000).map(|alarm| alarm.to_string())
+            source_alarm(&source, Timestamp::from_millis(100_000)).map(|alarm| alarm.to_string())
         };
         assert_eq!(text(29, "forbidden"), None);
         let gone = text(30, "").expect("an alarm");

@@ -47,7 +47,7 @@ pub(in crate::monitor) fn add(
     description.unsupported = unsupported_settings::list(&view.route, &callers);
     description
         .unreachable_replicas
-        .clone_from(&facts.acks.unreachable);
+        = facts.acks.unreachable.iter().map(|id| id.0).collect();
 
     let lagging = lagging_callers::list(&facts.acks, &details.stored.changes);
     description.lagging_callers = lagging_callers::messages(&lagging);
@@ -108,7 +108,7 @@ fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
 
     InstanceDetail {
         not_ready_reason: reason.to_owned(),
-        not_ready_since: not_ready.map(|not_ready| convert::timestamp(not_ready.since_ms)),
+        not_ready_since: not_ready.map(|not_ready| convert::timestamp(not_ready.since)),
         errors: faults.map_or(0, |faults| faults.errors),
         instance: Some(convert::instance(instance)),
         lease: if has_lease { instance.lease.0 } else { 0 },

@@ -1,8 +1,10 @@
 //! Decides which changes of alarms the webhook sends, and when (pure).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, AlarmKind, Severity};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::event::{self, Event};
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmKey, Change};
@@ -11,17 +13,17 @@ use crate::monitor::alarms::causes;
 /// The time after the first failures by which the callers of all dependencies have reported. It
 /// also covers two periods of the history of calls, which show whether an instance only seems
 /// faulty because callers have ejected the others.
-const ROOT_CAUSE_DELAY_MS: u64 = 4_500;
+const ROOT_CAUSE_DELAY: Duration = Duration::from_millis(4_500);
 
 /// A symptom ends within this time after its cause. Otherwise it is sent as an alarm of its own.
-const SYMPTOM_GRACE_MS: u64 = 20_000;
+const SYMPTOM_GRACE: Duration = Duration::from_secs(20);
 
 /// After an election, callers and sources need this time to reach the new leader and to show their
 /// problems again.
-const ELECTION_GRACE_MS: u64 = 60_000;
+const ELECTION_GRACE: Duration = Duration::from_secs(60);
 
 /// A link imports the instances of a service within this time after `source allow`.
-const LINK_STARTUP_GRACE_MS: u64 = 10_000;
+const LINK_STARTUP_GRACE: Duration = Duration::from_secs(10);
 
 /// Maximum number of waiting events of one alarm. The limit is needed because an alarm can begin
 /// and end again and again.
@@ -38,9 +40,9 @@ pub(super) struct AlarmQueue {
     sent: BTreeMap<String, Alarm>,
     /// The symptoms that are not sent, each with the last time at which its cause was sent and had
     /// not ended.
-    suppressed: BTreeMap<String, u64>,
+    suppressed: BTreeMap<String, Timestamp>,
     /// The alarms from before the election, each with the time until which its end is not certain.
-    inherited: BTreeMap<String, u64>,
+    inherited: BTreeMap<String, Timestamp>,
 }
 
 /// What happens to the oldest event of a subject.
@@ -80,7 +82,7 @@ impl AlarmQueue {
 
         if changed.change == Change::AlreadyFiring {
             self.inherited
-                .insert(subject.clone(), changed.at_ms + ELECTION_GRACE_MS);
+                .insert(subject.clone(), changed.at.saturating_add(ELECTION_GRACE));
         }
 
         let queue = self.waiting.entry(subject).or_default();
@@ -101,14 +103,14 @@ impl AlarmQueue {
     }
 
     /// Takes the oldest event of each subject that is not `busy`. `current` has the alarms of the
-    /// status at `status_ms`. An alarm that is still raised is sent with its newest text.
+    /// status at `status_at`. An alarm that is still raised is sent with its newest text.
     pub(super) fn pop_due<'a>(
         &mut self,
-        status_ms: u64,
+        status_at: Timestamp,
         current: impl Iterator<Item = &'a Alarm> + Clone,
         busy: &BTreeSet<String>,
     ) -> Vec<Event> {
-        self.inherited.retain(|_, until_ms| status_ms < *until_ms);
+        self.inherited.retain(|_, until| status_at < *until);
         let oldest: Vec<(String, AlarmChange)> = self
             .waiting
             .iter()
@@ -125,7 +127,7 @@ impl AlarmQueue {
             let decision = if self.is_inhibited(&changed, current.clone()) {
                 Decision::Suppress
             } else {
-                self.decide(&subject, &changed, status_ms)
+                self.decide(&subject, &changed, status_at)
             };
 
             let queue = self.waiting.entry(subject.clone()).or_default();
@@ -174,7 +176,7 @@ impl AlarmQueue {
         }
     }
 
-    fn decide(&mut self, subject: &str, changed: &AlarmChange, status_ms: u64) -> Decision {
+    fn decide(&mut self, subject: &str, changed: &AlarmChange, status_at: Timestamp) -> Decision {
         // Soon after an election, an alarm can seem to have ended only because its problem was not
         // reported to the new leader yet.
         if changed.change == Change::Resolved {
@@ -188,20 +190,20 @@ impl AlarmQueue {
         // An incident is sent only once, so it must wait for the reports that show its cause and
         // its symptoms. Each caller reports once a second. The age is an absolute difference,
         // because the wall clock can go back.
-        let age_ms = status_ms.abs_diff(changed.at_ms);
+        let age = status_at.abs_diff(changed.at);
         match changed.alarm.kind() {
             AlarmKind::HighErrorRate | AlarmKind::ServiceDown | AlarmKind::ReleaseHighErrorRate
-                if age_ms < ROOT_CAUSE_DELAY_MS =>
+                if age < ROOT_CAUSE_DELAY =>
             {
                 Decision::Wait
             }
-            AlarmKind::FailoverUnavailable if age_ms < LINK_STARTUP_GRACE_MS => Decision::Suppress,
-            _ => self.decide_symptom(subject, &changed.alarm, status_ms),
+            AlarmKind::FailoverUnavailable if age < LINK_STARTUP_GRACE => Decision::Suppress,
+            _ => self.decide_symptom(subject, &changed.alarm, status_at),
         }
     }
 
     /// Leaves a symptom out while its cause has been sent and has not ended.
-    fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_ms: u64) -> Decision {
+    fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_at: Timestamp) -> Decision {
         let is_cause = |other: &Alarm| {
             !alarm.likely_cause.is_empty()
                 && other.service == alarm.likely_cause
@@ -210,14 +212,14 @@ impl AlarmQueue {
 
         // The cause was sent and has not ended, so the receiver already knows of the incident.
         if self.sent.values().any(is_cause) {
-            self.suppressed.insert(subject.to_owned(), status_ms);
+            self.suppressed.insert(subject.to_owned(), status_at);
             return Decision::Suppress;
         }
 
         // The cause may be about to be sent, so the symptom waits for that decision.
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
         if oldest.any(|other| {
-            is_cause(&other.alarm) && status_ms.abs_diff(other.at_ms) < SYMPTOM_GRACE_MS
+            is_cause(&other.alarm) && status_at.abs_diff(other.at) < SYMPTOM_GRACE
         }) {
             return Decision::Wait;
         }
@@ -225,7 +227,7 @@ impl AlarmQueue {
         // The cause has ended, was never sent, or is not named any more. A symptom that was left
         // out gets some time to end too, before it is sent as an alarm of its own.
         match self.suppressed.get(subject) {
-            Some(covered_ms) if status_ms.abs_diff(*covered_ms) < SYMPTOM_GRACE_MS => {
+            Some(covered) if status_at.abs_diff(*covered) < SYMPTOM_GRACE => {
                 Decision::Suppress
             }
             _ => Decision::Send,
@@ -247,7 +249,7 @@ impl AlarmQueue {
             self.sent.insert(subject, alarm.clone());
             alarm
         };
-        event::from_alarm(changed.change, &alarm, changed.at_ms)
+        event::from_alarm(changed.change, &alarm, changed.at)
     }
 }
 
@@ -300,12 +302,12 @@ mod tests {
         AlarmChange {
             change,
             alarm: failing("calls fail"),
-            at_ms,
+            at: Timestamp::from_millis(at_ms),
         }
     }
 
     fn texts(queue: &mut AlarmQueue, status_ms: u64, current: &[Alarm]) -> Vec<String> {
-        let events = queue.pop_due(status_ms, current.iter(), &BTreeSet::new());
+        let events = queue.pop_due(Timestamp::from_millis(status_ms), current.iter(), &BTreeSet::new());
         events.into_iter().map(|event| event.message.text).collect()
     }
 
@@ -405,7 +407,7 @@ mod tests {
         AlarmChange {
             change,
             alarm,
-            at_ms,
+            at: Timestamp::from_millis(at_ms),
         }
     }
 

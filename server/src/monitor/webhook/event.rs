@@ -7,6 +7,7 @@ use trimtab_registry::command::ConfirmNotification;
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Notification, NotificationKind, Rollout};
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::monitor::alarm_tracker::{AlarmKey, Change};
 use crate::monitor::describe_rollout::describe;
@@ -53,7 +54,7 @@ impl Event {
             message: Message {
                 id,
                 kind,
-                at_ms: change.at_ms,
+                at: change.at,
                 text,
                 data: json!({ "rollout": description }),
             },
@@ -104,7 +105,7 @@ pub(super) fn alarm_subject(alarm: &Alarm) -> String {
     format!("alarm-{:x}", checksum(key.as_bytes()))
 }
 
-pub(super) fn from_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
+pub(super) fn from_alarm(change: Change, alarm: &Alarm, at: Timestamp) -> Event {
     let service = Some(alarm.service.as_str()).filter(|service| !service.is_empty());
     let name = service.unwrap_or("the registry");
     let (kind, text) = match change {
@@ -120,9 +121,9 @@ pub(super) fn from_alarm(change: Change, alarm: &Alarm, at_ms: u64) -> Event {
     let subject = alarm_subject(alarm);
     Event {
         message: Message {
-            id: format!("{subject}-{at_ms}"),
+            id: format!("{subject}-{}", at.as_millis()),
             kind,
-            at_ms,
+            at,
             text,
             data: json!({ "service": service, "alarm": alarm }),
         },

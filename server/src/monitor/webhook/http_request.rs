@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::net::http_client;
 
@@ -58,7 +59,7 @@ pub enum BodyFormat {
 pub(crate) struct Message {
     pub(crate) id: String,
     pub(crate) kind: &'static str,
-    pub(crate) at_ms: u64,
+    pub(crate) at: Timestamp,
     pub(crate) text: String,
     pub(crate) data: Value,
 }
@@ -195,7 +196,7 @@ impl Sender {
             name => name.to_owned(),
         };
         let text = escape_mentions(&format!("[{cluster}] {}", message.text));
-        let at = UNIX_EPOCH + Duration::from_millis(message.at_ms);
+        let at = SystemTime::from(message.at);
 
         let body = match self.settings.format {
             BodyFormat::Text => json!({ "text": text }),

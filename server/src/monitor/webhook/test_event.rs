@@ -21,11 +21,11 @@ impl Monitor {
             ))
         })?;
 
-        let at_ms = wall_clock::now_ms();
+        let at = wall_clock::now();
         let message = Message {
-            id: format!("test-{replica_id}-{at_ms}"),
+            id: format!("test-{replica_id}-{}", at.as_millis()),
             kind: "test",
-            at_ms,
+            at,
             text: format!("This is a test event from replica {replica_id}"),
             data: json!({}),
         };
@@ -38,6 +38,6 @@ impl Monitor {
         })?;
 
         sender.clear_last_drop();
-        Ok(TestWebhookResponse { replica_id })
+        Ok(TestWebhookResponse { replica_id: replica_id.0 })
     }
 }

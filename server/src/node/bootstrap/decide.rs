@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{IdentifyResponse, Voter};
 
 use super::error::BootstrapError;
@@ -12,7 +13,7 @@ use crate::raft::other_clusters::OtherMember;
 /// This replica, before it has a cluster.
 #[derive(Clone, Debug)]
 pub(super) struct NewReplica {
-    pub(super) id: u64,
+    pub(super) id: ReplicaId,
     pub(super) disk_id: u64,
     pub(super) address: String,
     pub(super) dialer: Dialer,
@@ -31,7 +32,7 @@ pub(super) enum Decision {
     /// A cluster has this replica as a member. Join it with an empty log.
     Join(u64),
     /// All founders answered. Create the cluster.
-    Create(BTreeMap<u64, Member>),
+    Create(BTreeMap<ReplicaId, Member>),
 }
 
 /// Decides for a founder. `addresses` has all founders. `responses` has the answers of the others.
@@ -40,8 +41,8 @@ pub(super) enum Decision {
 /// vote twice in one term. If a founder has a cluster already, this replica can only join that.
 pub(super) fn decide_new_cluster(
     replica: &NewReplica,
-    addresses: &BTreeMap<u64, String>,
-    responses: &BTreeMap<u64, IdentifyResult>,
+    addresses: &BTreeMap<ReplicaId, String>,
+    responses: &BTreeMap<ReplicaId, IdentifyResult>,
 ) -> Result<Decision, BootstrapError> {
     let mut initial_members = BTreeMap::from([(
         replica.id,
@@ -100,7 +101,7 @@ pub(super) fn decide_new_cluster(
 
 /// The addresses of a member and of the other voters, without this replica.
 pub(super) fn member_addresses(member: &OtherMember, voters: Vec<Voter>) -> Vec<String> {
-    let is_other = |voter: &Voter| ![member.id, member.receiver].contains(&voter.replica_id);
+    let is_other = |voter: &Voter| ![member.id, member.receiver].contains(&ReplicaId(voter.replica_id));
     let others = voters
         .into_iter()
         .filter(is_other)
@@ -112,11 +113,11 @@ pub(super) fn member_addresses(member: &OtherMember, voters: Vec<Voter>) -> Vec<
 
 /// Why this founder's answer cannot be used yet.
 fn initial_member_mismatch(
-    id: u64,
+    id: ReplicaId,
     response: &IdentifyResponse,
-    addresses: &BTreeMap<u64, String>,
+    addresses: &BTreeMap<ReplicaId, String>,
 ) -> Option<String> {
-    if response.replica_id != id {
+    if response.replica_id != id.0 {
         let address = addresses.get(&id).map_or("", String::as_str);
         let found = response.replica_id;
         return Some(format!(
@@ -128,7 +129,7 @@ fn initial_member_mismatch(
         return None;
     }
 
-    let initial_members = &response.initial_members;
+    let initial_members: Vec<_> = response.initial_members.iter().copied().map(ReplicaId).collect();
     if initial_members.iter().eq(addresses.keys()) {
         return None;
     }
@@ -139,7 +140,7 @@ fn initial_member_mismatch(
     }
     Some(format!(
         "replica {id} to be started with the same --peers: it names {}",
-        list(initial_members)
+        list(&initial_members)
     ))
 }
 
@@ -214,8 +215,8 @@ fn reason_to_wait(replica: &NewReplica, responses: &[IdentifyResult]) -> String 
     }
 }
 
-fn list(ids: &[u64]) -> String {
-    let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
+fn list(ids: &[ReplicaId]) -> String {
+    let ids: Vec<String> = ids.iter().map(ReplicaId::to_string).collect();
     match ids.len() {
         1 => format!("replica {}", ids.concat()),
         _ => format!("replicas {}", ids.join(", ")),
@@ -228,15 +229,15 @@ mod tests {
 
     fn local_replica() -> NewReplica {
         NewReplica {
-            id: 1,
+            id: ReplicaId(1),
             disk_id: 11,
             address: "a:1".to_owned(),
             dialer: Dialer::default(),
         }
     }
 
-    fn addresses() -> BTreeMap<u64, String> {
-        (1..=3).map(|id| (id, format!("a:{id}"))).collect()
+    fn addresses() -> BTreeMap<ReplicaId, String> {
+        (1..=3).map(|id| (ReplicaId(id), format!("a:{id}"))).collect()
     }
 
     fn fresh(id: u64) -> IdentifyResponse {
@@ -258,16 +259,16 @@ mod tests {
         }
     }
 
-    fn all() -> BTreeMap<u64, Member> {
+    fn all() -> BTreeMap<ReplicaId, Member> {
         let member = |id| Member {
             address: format!("a:{id}"),
             disk_id: 10 + id,
         };
-        (1..=3).map(|id| (id, member(id))).collect()
+        (1..=3).map(|id| (ReplicaId(id), member(id))).collect()
     }
 
     fn decide(second: IdentifyResult, third: IdentifyResult) -> Result<Decision, BootstrapError> {
-        let responses = BTreeMap::from([(2, second), (3, third)]);
+        let responses = BTreeMap::from([(ReplicaId(2), second), (ReplicaId(3), third)]);
         decide_new_cluster(&local_replica(), &addresses(), &responses)
     }
 
@@ -322,7 +323,7 @@ mod tests {
         let mut removed = bootstrapped(2, 0);
         removed.removed = true;
         let removed = decide(Ok(removed), Ok(fresh(3)));
-        assert_eq!(removed, Err(BootstrapError::Removed { id: 1 }));
+        assert_eq!(removed, Err(BootstrapError::Removed { id: ReplicaId(1) }));
     }
 
     #[test]

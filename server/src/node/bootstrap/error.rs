@@ -2,6 +2,8 @@
 
 use std::io;
 
+use trimtab_registry::replica::ReplicaId;
+
 use crate::raft::start::StartError;
 use crate::raft::storage::error::readmit_steps;
 
@@ -9,7 +11,7 @@ use crate::raft::storage::error::readmit_steps;
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     #[error("replica {id} was removed from the cluster. To bring it back, {}", readmit_steps(.id))]
-    Removed { id: u64 },
+    Removed { id: ReplicaId },
     #[error(transparent)]
     Start(#[from] StartError),
     #[error("cannot prepare to join a cluster: {0}")]

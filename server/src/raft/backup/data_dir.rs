@@ -6,6 +6,7 @@ use raft::eraftpb::Entry;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::error::BackupError;
 use crate::raft::entry::{State, decode_state, entry_command};
@@ -112,14 +113,14 @@ impl StoppedReplica {
     }
 
     /// Header for a snapshot file with this data.
-    pub fn header(&self, saved_at_ms: u64) -> SnapshotFileHeader {
+    pub fn header(&self, saved_at: Timestamp) -> SnapshotFileHeader {
         let source = match &self.damage {
             Some(damage) if damage.loses_entries => SnapshotFileSource::DamagedDirectory,
             _ => SnapshotFileSource::Directory,
         };
         SnapshotFileHeader {
             cluster_id: self.identity.cluster_id,
-            saved_at_ms,
+            saved_at_ms: saved_at.as_millis(),
             saved_by: self.identity.replica_id,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             source: source.into(),

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use trimtab_registry::replica::ReplicaId;
+
 use super::format::FormatError;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::{REPLACE_REPLICA, StorageError};
@@ -37,7 +39,7 @@ pub enum BackupError {
     #[error(
         "the identity of replica {id} was revoked, so clients would refuse it: choose an --id that was never used"
     )]
-    Revoked { id: u64 },
+    Revoked { id: ReplicaId },
     #[error(
         "the state of entry {index} cannot be increased by {revision_bump}: choose a smaller --bump-revision"
     )]

@@ -5,6 +5,7 @@ use std::fs::DirEntry;
 use std::path::Path;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::text;
 use trimtab_tls::{Role, RoleMapping};
@@ -31,7 +32,7 @@ const INDEX_MAX: u64 = 1 << 62;
 
 #[derive(Debug, Clone)]
 pub struct RestoreOptions {
-    pub replica_id: u64,
+    pub replica_id: ReplicaId,
     /// Address that others use for that replica.
     pub advertise: String,
     /// Added to the revisions, so that callers accept the new views as newer than the old ones.
@@ -62,7 +63,7 @@ pub fn restore(
 
     let mut registry = snapshot.state.registry;
     // Clients would refuse a replica whose identity the restored registry has revoked.
-    let local_role = Role::Replica(Some(options.replica_id));
+    let local_role = Role::Replica(Some(options.replica_id.0));
     let is_local = |identity: &text::Identity| {
         RoleMapping::builtin(&identity.as_str().into()).as_ref() == Some(&local_role)
     };

@@ -7,10 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 use tempfile::TempDir;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::error::BackupError;
 use super::file::SnapshotFile;
@@ -69,7 +71,7 @@ fn snapshot() -> SnapshotFile {
 
 fn options() -> RestoreOptions {
     RestoreOptions {
-        replica_id: 4,
+        replica_id: ReplicaId(4),
         advertise: "127.0.0.1:7074".to_owned(),
         revision_bump: REVISION_BUMP,
         settle: Duration::from_secs(3),
@@ -172,7 +174,7 @@ fn uncommitted_entries_are_read_too() {
         (7 + REVISION_BUMP + 1, 2)
     );
     assert_eq!(summarize(&read.state.registry).instances, 2);
-    assert_eq!(read.header(0).source(), SnapshotFileSource::Directory);
+    assert_eq!(read.header(Timestamp::UNIX_EPOCH).source(), SnapshotFileSource::Directory);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use trimtab_registry::replica::ReplicaId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -37,7 +38,7 @@ impl Handle {
     }
 
     /// The leader, if this replica is current.
-    pub(crate) fn leader_if_current(&self) -> Option<u64> {
+    pub(crate) fn leader_if_current(&self) -> Option<ReplicaId> {
         let may_be_stale = self.may_be_stale();
         let status = self.inner.status.borrow();
         if may_be_stale || !status.caught_up || status.is_stuck {
@@ -98,12 +99,12 @@ impl Handle {
     }
 
     /// The newest answer of a current replica whose leader is not this one, with its time.
-    fn leader_from_peers(&self) -> Option<(Instant, u64)> {
+    fn leader_from_peers(&self) -> Option<(Instant, ReplicaId)> {
         let table = self.inner.peers.table();
         let table = table.borrow();
         table
             .values()
-            .filter_map(|peer| Some((peer.last_response_at, peer.last.leader_if_current?)))
+            .filter_map(|peer| Some((peer.last_response_at, ReplicaId(peer.last.leader_if_current?))))
             .filter(|(_, leader)| *leader != self.id())
             .max()
     }
@@ -114,8 +115,7 @@ impl Handle {
             same if same == before.serving => {}
             Serving::Yes => info!("this replica serves clients again"),
             Serving::No { leader } => {
-                warn!(
-                    leader,
+                warn!(leader = leader.0,
                     "this replica is behind, and sends its clients to the others"
                 );
             }

@@ -1,5 +1,6 @@
 //! Changes members and transfers the leadership.
 
+use trimtab_registry::replica::ReplicaId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -53,7 +54,7 @@ impl Handle {
     }
 
     /// Transfers the leadership to `to`, or to any other voter. Returns the new leader.
-    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, LeaderTransferError> {
+    pub async fn transfer_leadership(&self, to: Option<ReplicaId>) -> Result<ReplicaId, LeaderTransferError> {
         let (reply, response) = oneshot::channel();
         self.queue(Input::TransferLeadership(to, reply), Priority::High)
             .map_err(|_| LeaderTransferError::NotLeader)?;

@@ -8,6 +8,7 @@
 //! answers, and the unknown sender counts. Otherwise the replica could never return, and a cluster
 //! that needs its vote would have no leader.
 
+use trimtab_registry::replica::ReplicaId;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -16,7 +17,7 @@ use super::Handle;
 use crate::raft::membership::{Sender, could_change_without};
 
 /// The id and the disk id of a sender that is not known as a member, and was accepted.
-pub type VerifiedSender = Option<(u64, u64)>;
+pub type VerifiedSender = Option<(ReplicaId, u64)>;
 
 impl Handle {
     /// Checks the sender of Raft messages. Keep `verified` for the next messages of the same stream.
@@ -26,7 +27,7 @@ impl Handle {
     /// When the sender is no member.
     pub async fn check_sender(
         &self,
-        sender: (u64, u64),
+        sender: (ReplicaId, u64),
         verified: &mut VerifiedSender,
     ) -> Result<(), MessageError> {
         let (id, disk_id) = sender;
@@ -65,7 +66,7 @@ impl Handle {
 
     /// Whether another member names replica `id` as a voter. Only voters lead or ask for votes.
     /// `None`: no member answers.
-    async fn is_known_to_peers(&self, id: u64) -> Option<bool> {
+    async fn is_known_to_peers(&self, id: ReplicaId) -> Option<bool> {
         let peers = &self.inner.peers;
         let members = peers.ids().into_iter().filter(|member| *member != id);
         let mut responses: FuturesUnordered<_> =
@@ -77,7 +78,7 @@ impl Handle {
             if response.cluster_id != self.cluster_id() {
                 continue;
             }
-            if response.voters.iter().any(|voter| voter.replica_id == id) {
+            if response.voters.iter().any(|voter| voter.replica_id == id.0) {
                 return Some(true);
             }
             is_known = Some(false);

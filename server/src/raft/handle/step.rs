@@ -6,6 +6,7 @@ use std::sync::mpsc::TrySendError;
 use raft::eraftpb::Message;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::RaftRequest;
 
 use super::super::error::DeliverError;
@@ -24,17 +25,17 @@ impl Handle {
     /// Checks that a message is addressed to this replica, cluster and data directory.
     pub fn check_receiver(&self, to: Identity) -> Result<(), MessageError> {
         let local = self.inner.identity;
-        if (to.replica_id, to.cluster_id) != (local.replica_id, local.cluster_id) {
+        if (to.replica(), to.cluster_id) != (local.replica(), local.cluster_id) {
             return Err(MessageError::Misdirected {
-                found: to.replica_id,
+                found: to.replica(),
                 found_cluster: to.cluster_id,
-                expected: local.replica_id,
+                expected: local.replica(),
                 expected_cluster: local.cluster_id,
             });
         }
         if to.disk_id != local.disk_id {
             return Err(MessageError::DiskMismatch {
-                id: local.replica_id,
+                id: local.replica(),
                 found: to.disk_id,
                 expected: local.disk_id,
             });
@@ -52,7 +53,7 @@ impl Handle {
         };
         self.check_receiver(to)?;
 
-        let from = request.from_replica;
+        let from = ReplicaId(request.from_replica);
         let messages = request
             .messages
             .into_iter()
@@ -100,7 +101,7 @@ impl Handle {
     /// [`crate::raft::snapshot_receiver::SnapshotReceiver`].
     pub async fn install(&self, from_disk: u64, message: Message) -> Result<(), DeliverError> {
         message::check(&message)?;
-        let message = self.check_address(message.from, message)?;
+        let message = self.check_address(ReplicaId(message.from), message)?;
 
         let decoding = spawn_blocking(move || {
             let state = read_message(&message)?;
@@ -128,17 +129,17 @@ impl Handle {
     }
 
     /// Checks that the sender of a message is `from`, and its receiver is this replica.
-    fn check_address(&self, from: u64, message: Message) -> Result<Message, MessageError> {
-        if message.to != self.id() {
+    fn check_address(&self, from: ReplicaId, message: Message) -> Result<Message, MessageError> {
+        if message.to != self.id().0 {
             return Err(MessageError::Misdirected {
-                found: message.to,
+                found: ReplicaId(message.to),
                 found_cluster: self.cluster_id(),
                 expected: self.id(),
                 expected_cluster: self.cluster_id(),
             });
         }
-        if message.from != from {
-            return Err(MessageError::NotAMember { from: message.from });
+        if message.from != from.0 {
+            return Err(MessageError::NotAMember { from: ReplicaId(message.from) });
         }
         Ok(message)
     }

@@ -26,9 +26,9 @@ use trimtab_registry::text::Identity;
 /// A change of members that has passed the leader's checks.
 struct CheckedChange {
     /// What Raft does, and to which replica.
-    steps: Vec<(ConfChangeType, u64)>,
+    steps: Vec<(ConfChangeType, ReplicaId)>,
     /// The members that the change adds, by id.
-    added: BTreeMap<u64, Member>,
+    added: BTreeMap<ReplicaId, Member>,
 }
 
 /// A change that this leader has applied, until a majority has stored that it is committed. See
@@ -57,7 +57,7 @@ impl Replica {
     }
 
     pub fn is_only_voter(&self) -> bool {
-        self.roles().voters == [self.id()] && !self.members.is_joint()
+        self.members.voters().eq([self.id()]) && !self.members.is_joint()
     }
 
     /// Whether a change of members is in progress. A new leader may not know it exactly.
@@ -113,7 +113,7 @@ impl Replica {
         entry.set_entry_type(EntryType::EntryConfChangeV2);
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
-        message.from = self.id();
+        message.from = self.id().0;
         message.set_entries(vec![entry]);
         self.node.step(message).map_err(|_| ChangeError::Full)?;
 
@@ -129,44 +129,43 @@ impl Replica {
     /// Transfers the leadership to `to`, or to the voter with the longest log among those that are
     /// reachable. The transfer ends when another replica leads, or silently after an election
     /// timeout. Does nothing if `to` is this replica.
-    pub fn transfer_leadership(&mut self, to: Option<u64>) -> Result<(), LeaderTransferError> {
+    pub fn transfer_leadership(&mut self, to: Option<ReplicaId>) -> Result<(), LeaderTransferError> {
         if self.role() != Role::Leader {
             return Err(LeaderTransferError::NotLeader);
         }
 
         let successor = match to {
-            Some(id) if !self.roles().voters.contains(&id) => {
+            Some(id) if !self.members.is_voter(id) => {
                 return Err(LeaderTransferError::NotAVoter { id });
             }
             Some(id) => id,
             None => self.successor().ok_or(LeaderTransferError::NoSuccessor)?,
         };
         if successor != self.id() {
-            self.node.transfer_leader(successor);
+            self.node.transfer_leader(successor.0);
         }
         Ok(())
     }
 
     /// The voter that takes over the leadership.
-    pub(super) fn successor(&self) -> Option<u64> {
-        let voters = self.roles().voters.iter().copied();
-        voters
+    pub(super) fn successor(&self) -> Option<ReplicaId> {
+        self.members.voters()
             .filter(|id| *id != self.id())
             .max_by_key(|id| (self.peer_activity.is_reachable(*id), self.matched(*id)))
     }
 
     /// The number of entries that a member lacks, as far as this leader knows. A member of which
     /// the leader knows nothing lacks the whole log.
-    pub fn lag_of(&self, id: u64) -> u64 {
+    pub fn lag_of(&self, id: ReplicaId) -> u64 {
         self.last_index().saturating_sub(self.matched(id))
     }
 
-    fn matched(&self, id: u64) -> u64 {
-        let progress = self.node.raft.prs().get(id);
+    fn matched(&self, id: ReplicaId) -> u64 {
+        let progress = self.node.raft.prs().get(id.0);
         progress.map_or(0, |progress| progress.matched)
     }
 
-    fn check_add(&self, id: u64, member: &Member) -> Result<Option<CheckedChange>, ChangeError> {
+    fn check_add(&self, id: ReplicaId, member: &Member) -> Result<Option<CheckedChange>, ChangeError> {
         let members = self.membership();
         if members.has(id, member.disk_id) {
             return Ok(None);
@@ -202,10 +201,10 @@ impl Replica {
 
     fn check_promote(
         &self,
-        id: u64,
-        replacing: Option<u64>,
+        id: ReplicaId,
+        replacing: Option<ReplicaId>,
     ) -> Result<Option<CheckedChange>, ChangeError> {
-        let mut voters = self.roles().voters.clone();
+        let mut voters: Vec<_> = self.members.voters().collect();
         if self.membership().get(id).is_none() {
             return Err(ChangeError::NotAMember { id });
         }
@@ -252,7 +251,7 @@ impl Replica {
         }))
     }
 
-    fn check_remove(&self, id: u64, force: bool) -> Result<Option<CheckedChange>, ChangeError> {
+    fn check_remove(&self, id: ReplicaId, force: bool) -> Result<Option<CheckedChange>, ChangeError> {
         if self.membership().get(id).is_none() {
             return if self.membership().is_former_member(id) {
                 Ok(None)
@@ -261,7 +260,7 @@ impl Replica {
             };
         }
 
-        let mut voters = self.roles().voters.clone();
+        let mut voters: Vec<_> = self.members.voters().collect();
         if voters == [id] {
             return Err(ChangeError::LastVoter { id });
         }
@@ -281,9 +280,9 @@ impl Replica {
     }
 
     /// Checks that enough of `voters` are reachable to form a quorum.
-    fn check_quorum(&self, voters: &[u64]) -> Result<(), ChangeError> {
+    fn check_quorum(&self, voters: &[ReplicaId]) -> Result<(), ChangeError> {
         let local_id = self.id();
-        let unreachable: Vec<u64> = voters
+        let unreachable: Vec<ReplicaId> = voters
             .iter()
             .copied()
             .filter(|id| *id != local_id && !self.peer_activity.is_reachable(*id))

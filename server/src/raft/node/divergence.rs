@@ -28,14 +28,14 @@ const REPORT_AFTER_TICKS: usize = 3;
 /// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Leadership {
-    leader: u64,
+    leader: ReplicaId,
     term: u64,
 }
 
 impl Leadership {
     fn from_message(message: &Message) -> Self {
         Self {
-            leader: message.from,
+            leader: ReplicaId(message.from),
             term: message.term,
         }
     }
@@ -126,7 +126,7 @@ impl Divergence {
 impl Replica {
     /// The leader whose log contradicted the committed entries of this replica within the last
     /// minute.
-    pub fn contradicted_by(&self) -> Option<u64> {
+    pub fn contradicted_by(&self) -> Option<ReplicaId> {
         let ignored = self.divergence.ignored.as_ref()?;
         let is_certain = ignored.mismatch == LogMismatch::ConflictingEntries
             || ignored.active_ticks >= REPORT_AFTER_TICKS;
@@ -177,15 +177,14 @@ impl Replica {
             return Err(FatalError::Diverged {
                 id: self.id(),
                 commit: self.commit(),
-                leader: message.from,
+                leader: ReplicaId(message.from),
             });
         }
 
         if let Some(leader) = self.contradicted_by()
             && reported_before != Some(leader)
         {
-            tracing::error!(
-                leader,
+            tracing::error!(leader = leader.0,
                 commit = self.commit(),
                 "the leader's log contradicts the committed entries of this replica; it ignores that leader"
             );

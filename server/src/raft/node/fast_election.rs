@@ -30,9 +30,9 @@ pub(super) struct FastElection {
 
 impl Replica {
     /// Must be called when the process of a peer has ended: nothing listens at its address.
-    pub fn report_process_exited(&mut self, peer: u64) {
+    pub fn report_process_exited(&mut self, peer: ReplicaId) {
         self.peer_activity.message_lost(peer);
-        let is_follower = self.role() == Role::Follower && self.node.raft.leader_id == peer;
+        let is_follower = self.role() == Role::Follower && self.node.raft.leader_id == peer.0;
         if !is_follower {
             return;
         }
@@ -41,15 +41,15 @@ impl Replica {
         // Forget the leader, because Raft gives no vote while it has a recent one. The term stays
         // the same, so Raft keeps the vote that this replica gave in it.
         self.node.raft.become_follower(term, INVALID_ID);
-        tracing::info!(leader = peer, term, "the leader's process has ended");
+        tracing::info!(leader = peer.0, term, "the leader's process has ended");
 
         // A learner cannot be elected, so it has no turn.
         if !self.node.raft.promotable() {
             return;
         }
 
-        let remaining = self.roles().voters.iter().filter(|id| **id != peer);
-        let rank = remaining.clone().filter(|id| **id < self.id()).count() as u32;
+        let remaining = self.members.voters().filter(|id| *id != peer);
+        let rank = remaining.clone().filter(|id| *id < self.id()).count() as u32;
         let voters = remaining.count() as u32;
         self.fast_election = Some(FastElection {
             term,

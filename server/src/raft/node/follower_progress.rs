@@ -13,7 +13,7 @@ pub(super) struct FollowerProgress {
     /// The number of ticks without progress after which a follower counts as stuck.
     ticks_max: usize,
     /// The followers that lacked committed entries at the last tick, by id.
-    behind: BTreeMap<u64, LaggingFollower>,
+    behind: BTreeMap<ReplicaId, LaggingFollower>,
 }
 
 /// How far a follower that lacks committed entries has come, and how long it has stayed there.
@@ -37,7 +37,7 @@ impl FollowerProgress {
 impl Replica {
     /// The members that lack committed entries, and have stored none for a long time. Empty unless
     /// this replica leads.
-    pub fn stuck_followers(&self) -> Vec<u64> {
+    pub fn stuck_followers(&self) -> Vec<ReplicaId> {
         let FollowerProgress { ticks_max, behind } = &self.follower_progress;
         behind
             .iter()
@@ -62,7 +62,7 @@ impl Replica {
                 continue;
             }
 
-            let ticks_without_progress = match before.get(id) {
+            let ticks_without_progress = match before.get(&ReplicaId(*id)) {
                 Some(previous) if previous.matched == progress.matched => {
                     previous.ticks_without_progress + 1
                 }
@@ -72,7 +72,7 @@ impl Replica {
                 matched: progress.matched,
                 ticks_without_progress,
             };
-            self.follower_progress.behind.insert(*id, follower);
+            self.follower_progress.behind.insert(ReplicaId(*id), follower);
         }
     }
 }

@@ -140,7 +140,7 @@ impl Replica {
 pub(in crate::raft) fn read_message(message: &Message) -> Result<State, MessageError> {
     read_snapshot(message.get_snapshot()).map_err(|error| MessageError::Malformed {
         kind: "a snapshot",
-        from: message.from,
+        from: ReplicaId(message.from),
         rule: error.to_string(),
     })
 }

@@ -26,8 +26,8 @@ fn proposals_of_elected_leader_are_applied_on_all_replicas() {
     let proposals: Vec<u64> = applied_proposals.iter().map(|d| d.id.sequence).collect();
     assert_eq!(proposals, [1, 2, 3, 4, 5]);
     assert!(applied_proposals.iter().all(|d| d.result.is_ok()));
-    assert_eq!(cluster.at(3).leader_id(), 2);
-    assert_eq!(cluster.at(2).followers(), [1, 3]);
+    assert_eq!(cluster.at(3).leader_id(), ReplicaId(2));
+    assert_eq!(cluster.at(2).followers(), [ReplicaId(1), ReplicaId(3)]);
     assert!(cluster.at(3).followers().is_empty());
     assert!(cluster.at(2).is_caught_up_leader());
     assert!(!cluster.at(1).is_caught_up_leader());
@@ -45,14 +45,14 @@ fn long_election_timeout_keeps_a_silent_leader_and_does_not_delay_the_first_elec
 
     cluster.tick(ELECTION_TICKS / 2);
     let leader = cluster.at(1).leader_id();
-    assert_ne!(leader, INVALID_ID);
+    assert_ne!(leader, ReplicaId::NONE);
 
-    let follower = leader % 3 + 1;
-    cluster.isolate(leader);
+    let follower = leader.0 % 3 + 1;
+    cluster.isolate(leader.0);
     cluster.tick(ELECTION_TICKS - 10);
     assert_eq!(cluster.at(follower).leader_id(), leader);
     cluster.tick(2 * ELECTION_TICKS);
-    assert!(![leader, INVALID_ID].contains(&cluster.at(follower).leader_id()));
+    assert!(![leader, ReplicaId::NONE].contains(&cluster.at(follower).leader_id()));
 }
 
 #[test]
@@ -118,11 +118,11 @@ fn late_proposal_has_no_effect_in_a_later_term() {
     cluster.work(1);
     let late = cluster.in_flight.pop_front().expect("a proposal");
     assert_eq!(late.get_msg_type(), MessageType::MsgPropose);
-    assert_eq!(cluster.at(2).transfer_leadership(Some(3)), Ok(()));
+    assert_eq!(cluster.at(2).transfer_leadership(Some(ReplicaId(3))), Ok(()));
     cluster.settle();
     cluster.deliver(late.clone());
     cluster.settle();
-    assert_eq!(cluster.at(3).transfer_leadership(Some(2)), Ok(()));
+    assert_eq!(cluster.at(3).transfer_leadership(Some(ReplicaId(2))), Ok(()));
     cluster.settle();
     let last = cluster.at(2).last_index();
     cluster.deliver(late);
@@ -239,7 +239,7 @@ fn lost_snapshot_is_sent_again() {
     cluster.work(1);
     while let Some(message) = cluster.in_flight.pop_front() {
         if message.get_msg_type() == MessageType::MsgSnapshot {
-            cluster.at(1).report_snapshot(3, false);
+            cluster.at(1).report_snapshot(ReplicaId(3), false);
         } else {
             cluster.deliver(message);
         }
@@ -264,7 +264,7 @@ fn isolated_leader_steps_down_and_its_uncommitted_entries_are_replaced() {
     let changes = cluster.members[&1].role_changes;
     cluster.tick(25);
     assert_ne!(cluster.at(1).role(), Role::Leader);
-    assert_eq!(cluster.at(1).leader_id(), 0);
+    assert_eq!(cluster.at(1).leader_id(), ReplicaId::NONE);
     assert!(cluster.members[&1].role_changes > changes);
     let successor = cluster.wait_for_leader(&[2, 3]);
     cluster.propose_all(successor, 3..=3);
@@ -308,7 +308,7 @@ fn leadership_is_transferred_to_an_up_to_date_voter() {
     assert_eq!(cluster.propose(1, 5), Err(ProposalDropped::NoLeader));
     cluster.settle();
     assert_eq!(cluster.at(2).role(), Role::Leader);
-    assert_eq!(cluster.at(1).leader_id(), 2);
+    assert_eq!(cluster.at(1).leader_id(), ReplicaId(2));
     let rejected = cluster.at(1).transfer_leadership(None);
     assert_eq!(rejected, Err(LeaderTransferError::NotLeader));
 }

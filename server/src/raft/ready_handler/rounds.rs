@@ -188,7 +188,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         // debug level.
         if status.leader_id != self.leader_id {
             let term = status.term;
-            let leader = status.leader_id;
+            let leader = status.leader_id.0;
             tracing::info!(term, leader, role = ?status.role, "leader changed");
         } else {
             tracing::debug!(term = status.term, role = ?status.role, "role changed");

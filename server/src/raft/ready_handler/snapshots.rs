@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use trimtab_registry::replica::ReplicaId;
 use raft::eraftpb::Message;
 
 use super::super::error::FatalError;
@@ -83,7 +84,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// The task that snapshots everything applied so far, for a replica that's shutting down.
     pub(in crate::raft) fn final_snapshot_task(&mut self) -> Option<SnapshotTask> {
         while let Some(message) = self.snapshots.unsent.pop_front() {
-            self.replica.report_snapshot(message.to, false);
+            self.replica.report_snapshot(ReplicaId(message.to), false);
         }
 
         self.replica.request_snapshot();
@@ -99,7 +100,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 Some(file) => return Some((message, file.clone())),
                 // A newer snapshot has replaced the file. The transfer is reported as failed, so
                 // that Raft tries again with the newer snapshot.
-                None => self.replica.report_snapshot(message.to, false),
+                None => self.replica.report_snapshot(ReplicaId(message.to), false),
             }
         }
         None

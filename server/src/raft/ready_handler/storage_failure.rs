@@ -5,6 +5,7 @@
 //! memory has, and could not start before the disk works: a registry of one replica would be gone
 //! when its disk is full.
 
+use trimtab_registry::replica::ReplicaId;
 use raft::eraftpb::{HardState, Message, MessageType};
 
 use super::super::error::{FatalError, ProposeError};
@@ -30,7 +31,7 @@ pub(super) struct StorageFailure {
     /// What failed, and what the replica still does. Shown to operators.
     pub(super) reason: String,
     /// The replica that sends messages as a leader. 0 if none does. Keepalives are forwarded to it.
-    pub(super) leader_id: u64,
+    pub(super) leader_id: ReplicaId,
     /// The highest term in which a leader has sent a message, or the term at the failure.
     term: u64,
     /// The ticks since the last message of a leader.
@@ -107,7 +108,7 @@ impl StorageFailure {
         );
         if is_from_leader && message.term >= self.term {
             self.term = message.term;
-            self.leader_id = message.from;
+            self.leader_id = ReplicaId(message.from);
             self.ticks_without_leader = 0;
         }
     }
@@ -136,7 +137,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
         self.halted = Some(StorageFailure {
             reason,
-            leader_id: 0,
+            leader_id: ReplicaId::NONE,
             term: self.replica.term(),
             ticks_without_leader: 0,
             ticks_to_wait: REOPEN_TICKS_MIN,
@@ -181,7 +182,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 let _ = reply.send(Err(ProposeError::NotLeader { leader: None }));
             }
             Input::Change(_, _, reply) => {
-                let leader = (halt.leader_id != 0).then_some(halt.leader_id);
+                let leader = (halt.leader_id != ReplicaId::NONE).then_some(halt.leader_id);
                 let _ = reply.send(Err(ProposeError::NotLeader { leader }));
             }
             Input::TransferLeadership(_, reply) => {
@@ -211,7 +212,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
         halt.ticks_without_leader += 1;
         if halt.ticks_without_leader > forget_after {
-            halt.leader_id = 0;
+            halt.leader_id = ReplicaId::NONE;
         }
 
         halt.ticks_to_wait = halt.ticks_to_wait.saturating_sub(1);

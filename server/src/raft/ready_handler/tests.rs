@@ -6,6 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message};
 use tokio::sync::oneshot;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::event::Event;
 use trimtab_registry::state::Registry;
 
@@ -116,7 +117,7 @@ fn handler_on(disk: &Disk, id: u64, count: u64) -> TestHandler {
 }
 
 fn handler_with(disk: &Disk, id: u64, count: u64, snapshot_count: u64) -> TestHandler {
-    let identity = Identity::without_cluster(id, 10 + id);
+    let identity = Identity::without_cluster(ReplicaId(id), 10 + id);
     let (path, segment_bytes) = (Path::new("memory"), 16 << 10);
     let opened = Storage::open_on(path, disk.attach(), segment_bytes, identity);
     let mut storage = opened.expect("opens");
@@ -229,8 +230,8 @@ impl TestCluster {
     fn leader(&mut self) -> u64 {
         for _ in 0..100 {
             self.tick();
-            let leader = self.at(1).status().leader_id;
-            let known = |handler: &TestHandler| handler.status().leader_id == leader;
+            let leader = self.at(1).status().leader_id.0;
+            let known = |handler: &TestHandler| handler.status().leader_id.0 == leader;
             if leader != 0 && self.handlers.values().all(known) {
                 return leader;
             }
@@ -318,7 +319,7 @@ fn stopping_leader_transfers_leadership_first() {
     assert!(cluster.at(leader).is_done());
     for other in cluster.others(leader) {
         let status = cluster.at(other).status();
-        assert!(status.has_leader() && status.leader_id != leader);
+        assert!(status.has_leader() && status.leader_id != ReplicaId(leader));
         assert_eq!(status.term, term + 1);
     }
 }

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use trimtab_registry::replica::ReplicaId;
+
 use crate::raft::storage::records::Identity;
 
 /// The steps that replace a replica whose data cannot be used. They continue a sentence.
@@ -10,7 +12,7 @@ pub(crate) const REPLACE_REPLICA: &str = "replace this replica: start it with an
     directory, and run `trimtab cluster readmit ID`";
 
 /// The steps that bring a removed replica back. They continue a sentence.
-pub(crate) fn readmit_steps(id: &u64) -> String {
+pub(crate) fn readmit_steps(id: &ReplicaId) -> String {
     format!(
         "start it with an empty data directory (on Kubernetes: delete its PersistentVolumeClaim \
          and its Pod), and run `trimtab cluster readmit {id}`"
@@ -45,7 +47,7 @@ pub enum StorageError {
     OtherReplica {
         path: PathBuf,
         found: Identity,
-        expected: u64,
+        expected: ReplicaId,
     },
     #[error("{path} was replaced while the replica ran: it belonged to {expected}, disk {:016x}, \
              and now belongs to {found}, disk {:016x}; put the first one back and start the \

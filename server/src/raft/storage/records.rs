@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use trimtab_registry::replica::ReplicaId;
 use prost::Message as _;
 use prost::encoding::message::encode;
 use raft::eraftpb::{Entry, HardState, SnapshotMetadata};
@@ -28,12 +29,17 @@ pub struct Identity {
 
 impl Identity {
     /// The identity of a new directory, without a cluster. `random` becomes its disk id.
-    pub fn without_cluster(replica_id: u64, random: u64) -> Self {
+    pub fn without_cluster(replica_id: ReplicaId, random: u64) -> Self {
         Self {
-            replica_id,
+            replica_id: replica_id.0,
             disk_id: random.max(1),
             cluster_id: 0,
         }
+    }
+
+    /// The replica that owns the directory.
+    pub fn replica(&self) -> ReplicaId {
+        ReplicaId(self.replica_id)
     }
 }
 

@@ -85,11 +85,11 @@ impl Storage {
         storage.files.lock().map_err(opening())?;
 
         match Log::read(path, storage.files.as_ref())? {
-            Some(log) if log.head.identity.replica_id != identity.replica_id => {
+            Some(log) if log.head.identity.replica() != identity.replica() => {
                 return Err(StorageError::OtherReplica {
                     path: path.to_owned(),
                     found: log.head.identity,
-                    expected: identity.replica_id,
+                    expected: identity.replica(),
                 });
             }
             Some(log) => storage.resume(log)?,

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::event::Event;
 use trimtab_registry::state::Registry;
 
@@ -21,7 +22,7 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum ListenerCall {
     Restored { instances: usize },
     Applied { events: usize, instances: usize },
-    Role { is_leader: bool, leader: u64 },
+    Role { is_leader: bool, leader: ReplicaId },
 }
 
 /// Records the calls of the listener.

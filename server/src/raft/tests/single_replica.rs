@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::runtime::Handle as RuntimeHandle;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::RaftRequest;
 use trimtab_registry::command::{Command, RegisterBatch};
 use trimtab_registry::outcome::Outcome;
@@ -29,7 +30,7 @@ use crate::raft::transport::{LocalReplica, Peers};
 const ADDRESS: &str = "127.0.0.1:1";
 
 fn identity() -> Identity {
-    Identity::without_cluster(1, 11)
+    Identity::without_cluster(ReplicaId(1), 11)
 }
 
 fn config(snapshot_count: u64) -> ReplicaConfig {
@@ -51,11 +52,11 @@ fn start_with(mut storage: Storage, config: ReplicaConfig) -> (Handle, Recorder)
             address: ADDRESS.to_owned(),
             disk_id: identity.disk_id,
         };
-        let initial_members = [(identity.replica_id, initial_member)].into();
+        let initial_members = [(identity.replica(), initial_member)].into();
         bootstrap(&mut storage, &initial_members).expect("founds");
     }
     let local_replica = LocalReplica {
-        id: 1,
+        id: ReplicaId(1),
         cluster_id: storage.identity().cluster_id,
         contact: Member {
             address: ADDRESS.to_owned(),
@@ -85,10 +86,10 @@ async fn single_replica_is_ready_without_an_election_timeout() {
     };
     let (handle, _) = start_with(storage, config);
     let status = wait_for_status(&handle, |status| status.caught_up).await;
-    assert_eq!((status.role, status.leader_id), (Role::Leader, 1));
-    assert_eq!(status.leader(), Some(1));
+    assert_eq!((status.role, status.leader_id), (Role::Leader, ReplicaId(1)));
+    assert_eq!(status.leader(), Some(ReplicaId(1)));
     assert_eq!(status.members.roles.voters, [1]);
-    assert!(status.members.membership.has(1, 11));
+    assert!(status.members.membership.has(ReplicaId(1), 11));
     handle.shutdown().await;
 }
 

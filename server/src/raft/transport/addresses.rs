@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use trimtab_registry::replica::ReplicaId;
+
 use super::{Member, Peer};
 
 /// Addresses by source. The address that a member announces is newer than the configuration of this
@@ -10,13 +12,13 @@ use super::{Member, Peer};
 #[derive(Debug, Default)]
 pub(super) struct AddressBook {
     /// The other members, each at its most trusted address.
-    pub(super) members: BTreeMap<u64, Peer>,
+    pub(super) members: BTreeMap<ReplicaId, Peer>,
     /// Senders that are not known as members, so that their messages can be answered.
-    pub(super) non_members: BTreeMap<u64, Peer>,
+    pub(super) non_members: BTreeMap<ReplicaId, Peer>,
     /// The addresses that members have announced after they moved.
-    pub(super) announced: BTreeMap<u64, Member>,
+    pub(super) announced: BTreeMap<ReplicaId, Member>,
     /// The addresses from the settings of this replica.
-    pub(super) configured: BTreeMap<u64, String>,
+    pub(super) configured: BTreeMap<ReplicaId, String>,
 }
 
 /// Whether a sender gets answers although the member with its id has another data directory.
@@ -44,7 +46,7 @@ pub(super) enum AddressUpdate {
 impl AddressBook {
     pub(super) fn classify_update(
         &self,
-        id: u64,
+        id: ReplicaId,
         contact: &Member,
         reply_to: ReplyTo,
     ) -> AddressUpdate {

@@ -5,15 +5,16 @@ use std::future::Future;
 use std::time::Duration;
 
 use tonic::{Code, ConnectError, Response, Status};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_tls::connect::error_text;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerError {
     #[error("replica {id} is not another member of this cluster")]
-    Unknown { id: u64 },
+    Unknown { id: ReplicaId },
     #[error("the address {address:?} of {} is not host:port: {reason}", replica_name(*.id))]
     Address {
-        id: u64,
+        id: ReplicaId,
         address: String,
         reason: String,
     },
@@ -22,30 +23,30 @@ pub enum PeerError {
     /// It was not possible to connect. The peer never got the request.
     #[error("{} at {address} cannot be reached: {reason}", replica_name(*.id))]
     NotSent {
-        id: u64,
+        id: ReplicaId,
         address: String,
         reason: String,
     },
     /// The peer answered with an error.
     #[error("{} at {address} refused: {}", replica_name(*.id), .status.message())]
     Rejected {
-        id: u64,
+        id: ReplicaId,
         address: String,
         status: Box<Status>,
     },
     /// The answer was lost or late. The peer may have executed the request.
     #[error("{} at {address} did not answer: {reason}", replica_name(*.id))]
     Lost {
-        id: u64,
+        id: ReplicaId,
         address: String,
         reason: String,
     },
 }
 
 /// The name of a replica in errors. Before a replica has answered, only its address is known.
-fn replica_name(id: u64) -> String {
+fn replica_name(id: ReplicaId) -> String {
     match id {
-        0 => "the replica".to_owned(),
+        ReplicaId::NONE => "the replica".to_owned(),
         id => format!("replica {id}"),
     }
 }
@@ -53,7 +54,7 @@ fn replica_name(id: u64) -> String {
 /// Waits at most `timeout` for the answer to a request.
 pub(super) async fn with_timeout<T>(
     timeout: Duration,
-    id: u64,
+    id: ReplicaId,
     address: &str,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, PeerError> {
@@ -82,7 +83,7 @@ where
 }
 
 /// The error for a failed call: whether the peer got the request.
-pub(super) fn classify(id: u64, address: &str, status: Status) -> PeerError {
+pub(super) fn classify(id: ReplicaId, address: &str, status: Status) -> PeerError {
     let address = address.to_owned();
     // A status from the peer has no source. A status that was made here has the cause as its
     // source.

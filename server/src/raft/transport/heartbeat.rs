@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
 
 use super::error::{self, PeerError};
@@ -26,7 +27,7 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const OVERDUE_AFTER_INTERVALS: u32 = 3;
 
 /// The other members, by their ids. A member is missing until its first heartbeat has ended.
-pub type PeerTable = BTreeMap<u64, PeerState>;
+pub type PeerTable = BTreeMap<ReplicaId, PeerState>;
 
 /// What the heartbeats have shown about one member.
 #[derive(Clone, Debug)]
@@ -139,12 +140,12 @@ impl Peers {
     }
 
     /// Records what [`Peers::report_failure`] of another member has sent.
-    pub fn record_failure(&self, id: u64, failure: Failure) {
+    pub fn record_failure(&self, id: ReplicaId, failure: Failure) {
         self.update(id, Instant::now(), |state| state.failure = Some(failure));
     }
 
     /// Sends one heartbeat, and records its result. Returns the id of the member.
-    async fn exchange(&self, peer: Peer) -> u64 {
+    async fn exchange(&self, peer: Peer) -> ReplicaId {
         let sent_at = Instant::now();
         let exchange = async {
             let response = self.heartbeat(&peer, None).await;
@@ -183,7 +184,7 @@ impl Peers {
                 .max_decoding_message_size(RESPONSE_BYTES_MAX);
             let request = HeartbeatRequest {
                 cluster_id: self.local().cluster_id,
-                from_replica: self.local().id,
+                from_replica: self.local().id.0,
                 known_run,
                 known_version,
                 failure: failure.cloned(),
@@ -193,7 +194,7 @@ impl Peers {
         error::with_timeout(QUERY_TIMEOUT, peer.id, &peer.contact.address, call).await
     }
 
-    fn update(&self, id: u64, now: Instant, change: impl FnOnce(&mut PeerState)) {
+    fn update(&self, id: ReplicaId, now: Instant, change: impl FnOnce(&mut PeerState)) {
         self.inner.table.send_modify(|table| {
             change(table.entry(id).or_insert_with(|| PeerState::unknown(now)))
         });

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tonic::transport::Channel;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{IdentifyRequest, IdentifyResponse};
 
@@ -19,8 +20,8 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub async fn identify_at(
     dialer: &Dialer,
     address: &str,
-    id: u64,
-    local_id: u64,
+    id: ReplicaId,
+    local_id: ReplicaId,
     local_disk_id: u64,
 ) -> Result<IdentifyResponse, PeerError> {
     let channel = dialer.channel(&endpoint(id, address)?, id);
@@ -29,13 +30,13 @@ pub async fn identify_at(
 
 pub(super) async fn identify(
     mut client: PeerClient<Channel>,
-    id: u64,
+    id: ReplicaId,
     address: &str,
-    local_id: u64,
+    local_id: ReplicaId,
     local_disk_id: u64,
 ) -> Result<IdentifyResponse, PeerError> {
     let call = client.identify(IdentifyRequest {
-        replica_id: local_id,
+        replica_id: local_id.0,
         disk_id: local_disk_id,
     });
     with_timeout(IDENTIFY_TIMEOUT, id, address, call).await

@@ -6,10 +6,16 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// Pauses before each attempt, in milliseconds. A killed process closes its connections and its
+/// Pauses before each attempt. A killed process closes its connections and its
 /// listening socket one after the other, so the first attempts may still succeed. If the last one
 /// succeeds, the process counts as alive.
-const BACKOFF_MS: [u64; 5] = [0, 2, 8, 20, 50];
+const BACKOFF: [Duration; 5] = [
+    Duration::ZERO,
+    Duration::from_millis(2),
+    Duration::from_millis(8),
+    Duration::from_millis(20),
+    Duration::from_millis(50),
+];
 
 /// The kernel of a running machine answers far sooner, however busy its processes are.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -17,8 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Whether the machine at `address` refuses connections, so that no process listens there. A
 /// machine that does not answer proves nothing.
 pub(super) async fn has_process_exited(address: &str) -> bool {
-    for delay in BACKOFF_MS {
-        sleep(Duration::from_millis(delay)).await;
+    for delay in BACKOFF {
+        sleep(delay).await;
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Err(error)) => return error.kind() == ErrorKind::ConnectionRefused,
             Ok(Ok(_)) => {}

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::query_request::Query as QueryKind;
 use trimtab_proto::internal::v1::query_response::Answer;
 use trimtab_proto::internal::v1::{self, QueryRequest};
@@ -68,7 +69,7 @@ impl Peers {
     /// Asks one member, which must answer `within` this time. The query may be sent twice.
     pub async fn query<Q: Query>(
         &self,
-        id: u64,
+        id: ReplicaId,
         request_timeout: Duration,
         query: &Q,
     ) -> Result<Q::Response, PeerError> {
@@ -101,7 +102,7 @@ impl Peers {
         &self,
         request_timeout: Duration,
         query: &Q,
-    ) -> Vec<(u64, Option<Q::Response>)> {
+    ) -> Vec<(ReplicaId, Option<Q::Response>)> {
         let responses = self.ids().into_iter().map(|id| async move {
             let is_unresponsive = self
                 .peer(id)

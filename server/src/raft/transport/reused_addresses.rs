@@ -28,14 +28,14 @@ impl Peers {
         let Some(other) = responses
             .into_iter()
             .flatten()
-            .find(|response| response.replica_id != id)
+            .find(|response| response.replica_id != id.0)
         else {
             return;
         };
 
         let found = other.replica_id;
         tracing::warn!(
-            peer = id,
+            peer = id.0,
             address,
             found,
             "another replica answers; connecting again"

@@ -27,7 +27,7 @@ pub(super) async fn send(
 ) -> Result<(), PeerError> {
     let data = std::mem::take(&mut message.snapshot.get_or_insert_default().data);
     let head = SnapshotHead {
-        to_replica: peer.id,
+        to_replica: peer.id.0,
         cluster_id: local.cluster_id,
         message: message.encode_to_vec().into(),
         data_length: data.len() as u64,

@@ -12,6 +12,7 @@ use raft::eraftpb::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::internal::v1::RaftRequest;
 
@@ -57,7 +58,7 @@ pub(super) type ReportFn = Arc<dyn Fn(Report) -> bool + Send + Sync>;
 pub struct PeerStreams {
     peers: Peers,
     reports: ReportFn,
-    streams: HashMap<u64, PeerStream>,
+    streams: HashMap<ReplicaId, PeerStream>,
     /// The value of `Peers::changes` when `streams` were updated last.
     changes: u64,
 }
@@ -80,7 +81,7 @@ impl PeerStreams {
     }
 
     /// Replaces the members, and closes the streams to removed ones.
-    pub fn set_members(&mut self, members: impl Iterator<Item = (u64, Member)>) {
+    pub fn set_members(&mut self, members: impl Iterator<Item = (ReplicaId, Member)>) {
         self.peers.set_members(members);
         self.close_outdated();
     }
@@ -92,12 +93,12 @@ impl PeerStreams {
             self.close_outdated();
         }
 
-        let id = message.to;
+        let id = ReplicaId(message.to);
         let stream = match self.streams.entry(id) {
             Entry::Occupied(stream) => stream.into_mut(),
             Entry::Vacant(vacant) => {
                 let Some(peer) = self.peers.recipient(id) else {
-                    tracing::debug!(peer = id, "message for an unknown replica dropped");
+                    tracing::debug!(peer = id.0, "message for an unknown replica dropped");
                     return;
                 };
                 vacant.insert(open(&self.peers, peer, &self.reports))
@@ -170,7 +171,7 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &ReportFn, message
             let sent = snapshot_sender::send(&local, &peer, message).await;
             in_flight.store(false, Ordering::Release);
             if let Err(error) = &sent {
-                tracing::warn!(peer = peer.id, %error, "snapshot not delivered");
+                tracing::warn!(peer = peer.id.0, %error, "snapshot not delivered");
             }
             sent.is_ok()
         };
@@ -229,7 +230,7 @@ async fn keep_open(
         }
         // The loss is logged once per outage, not once per attempt.
         if !is_outage_logged {
-            tracing::warn!(peer = peer.id, error = %error, "connection to a replica lost");
+            tracing::warn!(peer = peer.id.0, error = %error, "connection to a replica lost");
             is_outage_logged = true;
         }
 
@@ -288,11 +289,11 @@ async fn stream(
         };
 
         let request = RaftRequest {
-            to_replica: peer.id,
+            to_replica: peer.id.0,
             cluster_id: local.cluster_id,
             messages: collect_batch(message, queue),
             to_disk: peer.contact.disk_id,
-            from_replica: local.id,
+            from_replica: local.id.0,
             from_disk: local.contact.disk_id,
             from_address: local.contact.address.clone(),
         };

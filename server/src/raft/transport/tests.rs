@@ -13,7 +13,7 @@ fn contact(address: &str, disk_id: u64) -> Member {
 
 fn local_replica() -> LocalReplica {
     LocalReplica {
-        id: 1,
+        id: ReplicaId(1),
         cluster_id: 7,
         contact: contact("127.0.0.1:1", 11),
         dialer: Dialer::default(),
@@ -23,7 +23,7 @@ fn local_replica() -> LocalReplica {
 fn peers(address: &str) -> Peers {
     let peers =
         Peers::new(local_replica(), BTreeMap::new(), Runtime::current()).expect("no addresses");
-    let members = [(1, local_replica().contact), (2, contact(address, 12))];
+    let members = [(ReplicaId(1), local_replica().contact), (ReplicaId(2), contact(address, 12))];
     peers.set_members(members.into_iter());
     peers
 }
@@ -35,7 +35,7 @@ async fn refused_connection_is_reported_as_not_sent() {
     drop(listener);
     let peers = peers(&address);
     let error = peers
-        .query(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .query(ReplicaId(2), query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
         .await
         .expect_err("no one listens");
     assert!(matches!(error, PeerError::NotSent { .. }), "{error:?}");
@@ -49,7 +49,7 @@ async fn missing_answer_is_reported_as_lost() {
     let address = listener.local_addr().expect("is bound").to_string();
     let peers = peers(&address);
     let error = peers
-        .query(2, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .query(ReplicaId(2), query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
         .await
         .expect_err("no one answers");
     assert!(matches!(error, PeerError::Lost { .. }), "{error:?}");
@@ -58,67 +58,67 @@ async fn missing_answer_is_reported_as_lost() {
 #[tokio::test]
 async fn unknown_replicas_and_invalid_addresses_are_named_in_errors() {
     let peers = peers("127.0.0.1:2");
-    assert_eq!(peers.ids(), [2]);
-    assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:2"));
-    assert_eq!(peers.address(1), None);
+    assert_eq!(peers.ids(), [ReplicaId(2)]);
+    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:2"));
+    assert_eq!(peers.address(ReplicaId(1)), None);
     let error = peers
-        .query(3, query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
+        .query(ReplicaId(3), query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
         .await
         .expect_err("is no member");
     assert!(error.to_string().contains("replica 3"), "{error}");
-    let flags = BTreeMap::from([(2, "no address".to_owned())]);
+    let flags = BTreeMap::from([(ReplicaId(2), "no address".to_owned())]);
     let error = Peers::new(local_replica(), flags, Runtime::current()).expect_err("has a space");
     assert!(error.to_string().contains("no address"), "{error}");
 }
 
 #[tokio::test]
 async fn announced_address_overrides_configuration_and_that_overrides_the_log() {
-    let flags = BTreeMap::from([(2, "127.0.0.1:22".to_owned())]);
+    let flags = BTreeMap::from([(ReplicaId(2), "127.0.0.1:22".to_owned())]);
     let peers = Peers::new(local_replica(), flags, Runtime::current()).expect("addresses");
-    let logged = || [(2, contact("127.0.0.1:2", 12))].into_iter();
+    let logged = || [(ReplicaId(2), contact("127.0.0.1:2", 12))].into_iter();
     peers.set_members(logged());
-    assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:22"));
+    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:22"));
     // The address of another data directory is not the member's.
-    peers.learn_address(2, contact("127.0.0.1:99", 99), ReplyTo::KnownDisk);
-    assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:22"));
-    peers.learn_address(2, contact("127.0.0.1:222", 12), ReplyTo::KnownDisk);
-    assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:222"));
+    peers.learn_address(ReplicaId(2), contact("127.0.0.1:99", 99), ReplyTo::KnownDisk);
+    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:22"));
+    peers.learn_address(ReplicaId(2), contact("127.0.0.1:222", 12), ReplyTo::KnownDisk);
+    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:222"));
     peers.set_members(logged());
-    assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:222"));
+    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:222"));
 }
 
 #[tokio::test]
 async fn sender_that_is_no_member_gets_answers_and_is_not_listed() {
     let peers = peers("127.0.0.1:2");
-    peers.learn_address(4, contact("127.0.0.1:4", 14), ReplyTo::KnownDisk);
-    assert_eq!(peers.ids(), [2]);
-    assert!(peers.recipient(4).is_some());
+    peers.learn_address(ReplicaId(4), contact("127.0.0.1:4", 14), ReplyTo::KnownDisk);
+    assert_eq!(peers.ids(), [ReplicaId(2)]);
+    assert!(peers.recipient(ReplicaId(4)).is_some());
     for id in 100..200 {
-        peers.learn_address(id, contact("127.0.0.1:4", id), ReplyTo::KnownDisk);
+        peers.learn_address(ReplicaId(id), contact("127.0.0.1:4", id), ReplyTo::KnownDisk);
     }
     assert_eq!(peers.read().non_members.len(), NON_MEMBERS_MAX);
-    let members = [(199, contact("127.0.0.1:4", 199))];
+    let members = [(ReplicaId(199), contact("127.0.0.1:4", 199))];
     peers.set_members(members.into_iter());
-    assert_eq!(peers.ids(), [199]);
-    assert!(!peers.read().non_members.contains_key(&199));
+    assert_eq!(peers.ids(), [ReplicaId(199)]);
+    assert!(!peers.read().non_members.contains_key(&ReplicaId(199)));
 }
 
 #[tokio::test]
 async fn leader_with_another_disk_than_the_known_member_gets_answers() {
     let peers = peers("127.0.0.1:2");
-    let recipient = |peers: &Peers| peers.recipient(2).map(|peer| peer.contact);
+    let recipient = |peers: &Peers| peers.recipient(ReplicaId(2)).map(|peer| peer.contact);
     // Replica 2 leads with a new disk, and this replica has not applied that change of members yet.
     let new_contact = contact("127.0.0.1:99", 99);
-    peers.learn_address(2, new_contact.clone(), ReplyTo::AnyDisk);
+    peers.learn_address(ReplicaId(2), new_contact.clone(), ReplyTo::AnyDisk);
     assert_eq!(recipient(&peers), Some(new_contact.clone()));
-    assert_eq!(peers.address(2).as_deref(), Some("127.0.0.1:2"));
+    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:2"));
     // The known member announces its own address.
     let member = contact("127.0.0.1:2", 12);
-    peers.learn_address(2, member.clone(), ReplyTo::KnownDisk);
+    peers.learn_address(ReplicaId(2), member.clone(), ReplyTo::KnownDisk);
     assert_eq!(recipient(&peers), Some(member));
     // The log has the new member, too.
-    peers.learn_address(2, new_contact.clone(), ReplyTo::AnyDisk);
-    peers.set_members([(2, new_contact.clone())].into_iter());
+    peers.learn_address(ReplicaId(2), new_contact.clone(), ReplyTo::AnyDisk);
+    peers.set_members([(ReplicaId(2), new_contact.clone())].into_iter());
     assert_eq!(recipient(&peers), Some(new_contact));
     assert!(peers.read().non_members.is_empty());
 }

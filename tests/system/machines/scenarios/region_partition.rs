@@ -76,7 +76,7 @@ impl<'a> Region<'a> {
         let mut command = network.command(name, TRIMTAB);
         clear_trimtab_env(&mut command);
         registry.launch_with(1, command, &[]);
-        registry.until_ready(&[1]);
+        registry.wait_until_ready(&[1]);
         Region {
             name,
             network,

@@ -15,6 +15,7 @@ use crate::model::rollout::{Canary, Cause, Finding, Plan, Rollout, State};
 use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
 use crate::model::state::Registry;
+use crate::model::timestamp::Timestamp;
 
 impl Registry {
     /// Starts a bake, unless one is running or the deploy already has its result.
@@ -63,7 +64,7 @@ impl Registry {
 
         let mut bake = Rollout::new(at, vec![canary], request);
         bake.step = Some(plan.steps.len() as u32 - 1);
-        bake.step_started_at_ms = request.change.at_ms;
+        bake.step_started_at = request.change.at;
         bake.plan = plan;
         bake.has_shipped = share == WHOLE;
         if has_controls {
@@ -141,7 +142,7 @@ impl Registry {
 
         let mut bake = Rollout::clone(running);
         bake.enter(State::TakenOver, operator_finding(reason, change), change);
-        bake.changed_at_ms = change.at_ms.max(running.changed_at_ms);
+        bake.changed_at = change.at.max(running.changed_at);
         self.store(at, bake);
     }
 
@@ -178,7 +179,7 @@ impl Registry {
             service: requested.service.clone(),
             group: requested.group.clone(),
             control_capacity,
-            baseline_until_ms: group.raise.as_ref().map_or(0, |raise| raise.at_ms),
+            baseline_until: group.raise.as_ref().map_or(Timestamp::UNIX_EPOCH, |raise| raise.at),
             controls,
             restarts: Vec::new(),
         })

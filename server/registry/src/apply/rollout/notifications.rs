@@ -9,6 +9,7 @@ use crate::model::rejection::{Rejection, RolloutRejection};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
+use crate::model::timestamp::Timestamp;
 
 /// The maximum number of notifications that a rollout keeps. Without a webhook none is ever
 /// confirmed, so the list would otherwise only grow.
@@ -61,7 +62,7 @@ impl Rollout {
         };
 
         let message = self.finding.message.clone();
-        self.add_notification(kind, &message, self.revision, self.changed_at_ms);
+        self.add_notification(kind, &message, self.revision, self.changed_at);
     }
 
     /// Whether the rollout is paused until an operator acts. A pause for the check of a deploy job
@@ -76,14 +77,14 @@ impl Rollout {
         kind: NotificationKind,
         message: &str,
         revision: Revision,
-        at_ms: u64,
+        at: Timestamp,
     ) {
         if self.notifications.len() >= NOTIFICATIONS_MAX {
             self.notifications.remove(0);
         }
         self.notifications.push(Notification {
             revision,
-            at_ms,
+            at,
             kind,
             share: self.position().map_or(0, |step| self.plan.share(step)),
             message: shortened(message, MESSAGE_BYTES_MAX),

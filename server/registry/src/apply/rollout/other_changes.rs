@@ -251,7 +251,7 @@ impl Registry {
                     .iter()
                     .all(|canary| self.is_rolled_back(canary));
                 changed.route_revision = at.revision();
-                let final_change = rollout.automatic_change("", change.at_ms);
+                let final_change = rollout.automatic_change("", change.at);
                 self.end(at, changed, is_complete, finding, &final_change);
             } else if rollout.is_open() {
                 // A control that has calls again must not be torn down, and a step back must not

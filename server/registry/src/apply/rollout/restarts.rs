@@ -4,6 +4,7 @@
 //! id, or if it becomes SUSPECT. If a SUSPECT process returns, its record is removed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::model::command::{Register, SyncedInstance};
 use crate::model::instance::Status;
@@ -19,7 +20,7 @@ impl Registry {
     pub(crate) fn record_restart(&mut self, service: &ServiceName, id: &InstanceId, exit: Exit) {
         if let Some(restart) = self.new_restart(service, id, exit) {
             self.edit_restarts(service, |restarts| {
-                let index = restarts.partition_point(|other| other.exit.at_ms <= exit.at_ms);
+                let index = restarts.partition_point(|other| other.exit.at <= exit.at);
                 restarts.insert(index, restart);
                 restarts.drain(..restarts.len().saturating_sub(RESTARTS_MAX));
             });
@@ -56,7 +57,7 @@ impl Registry {
         match before {
             Some(before) if before.process_id != request.instance.process_id => {
                 let exit = Exit {
-                    at_ms: request.at_ms,
+                    at: request.at,
                     code: None,
                 };
                 self.record_restart(&request.service, id, exit);
@@ -100,14 +101,14 @@ impl Registry {
         // A source repeats the last end of each instance, also an end that was dropped from the
         // full list. So that it is not recorded again, an end must then be newer than the oldest
         // one kept.
-        let since_ms = match canary.restarts.first() {
+        let since = match canary.restarts.first() {
             Some(oldest) if canary.restarts.len() >= RESTARTS_MAX => {
-                oldest.exit.at_ms.saturating_add(1)
+                oldest.exit.at.saturating_add(Duration::from_millis(1))
             }
-            _ => rollout.started_at_ms,
+            _ => rollout.started_at,
         };
 
-        let is_new = exit.at_ms >= since_ms
+        let is_new = exit.at >= since
             && instance.suspect_since().is_none()
             && !canary.restarts.contains(&restart);
         let is_compared = restart.is_canary || canary.controls.contains(instance.group());

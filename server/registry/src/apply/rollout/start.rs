@@ -19,6 +19,7 @@ use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::route::WHOLE;
 use crate::model::state::Registry;
+use crate::model::timestamp::Timestamp;
 
 impl Registry {
     pub(crate) fn start_rollout(
@@ -115,7 +116,7 @@ impl Registry {
         let mut canaries = request
             .canaries
             .iter()
-            .map(|request| self.new_canary(request, change.at_ms))
+            .map(|request| self.new_canary(request, change.at))
             .collect::<Result<Vec<_>, _>>()?;
         canaries.sort_by(|left, right| left.service.cmp(&right.service));
 
@@ -237,7 +238,7 @@ impl Registry {
     }
 
     /// Creates the canary of one service. Its controls are the other groups that have weight.
-    fn new_canary(&self, request: &NewCanary, at_ms: u64) -> Result<Canary, Rejection> {
+    fn new_canary(&self, request: &NewCanary, at: Timestamp) -> Result<Canary, Rejection> {
         let (service, route) = self.current(&request.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
         let controls: Vec<_> = weighted.filter(|group| *group != request.group).collect();
@@ -252,7 +253,7 @@ impl Registry {
             service: request.service.clone(),
             group: request.group.clone(),
             control_capacity: service.capacity_of(&controls),
-            baseline_until_ms: at_ms,
+            baseline_until: at,
             controls,
             restarts: Vec::new(),
         };
@@ -276,8 +277,8 @@ impl Rollout {
             plan: request.plan.clone(),
             author: change.author.clone(),
             reason: change.reason.clone(),
-            started_at_ms: change.at_ms,
-            changed_at_ms: change.at_ms,
+            started_at: change.at,
+            changed_at: change.at,
             state: State::Starting,
             finding: Finding::default(),
             step: None,
@@ -289,7 +290,7 @@ impl Rollout {
             has_shipped: false,
             is_service_hold_overridden: false,
             is_suspicion_overridden: false,
-            step_started_at_ms: 0,
+            step_started_at: Timestamp::UNIX_EPOCH,
             check_output: String::new(),
             notifications: Vec::new(),
             checkpoint: Bytes::new(),

@@ -7,6 +7,7 @@ use crate::model::revision::Position;
 use crate::model::rollout::{Cause, Finding, Move, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
 use crate::model::text::{Actor, Author, Identity, REASON_BYTES_MAX, Reason};
+use crate::model::timestamp::Timestamp;
 
 impl Registry {
     pub(crate) fn move_rollout(
@@ -27,7 +28,7 @@ impl Registry {
 
         let mut rollout = Rollout::clone(current);
         let finding = request.finding.clone();
-        let change = &rollout.automatic_change(&reason(&rollout, request), request.at_ms);
+        let change = &rollout.automatic_change(&reason(&rollout, request), request.at);
         let is_running = rollout.is_live() && rollout.state != State::Paused;
 
         let output = match request.to {
@@ -45,7 +46,7 @@ impl Registry {
                         NotificationKind::Held,
                         message,
                         at.revision(),
-                        request.at_ms,
+                        request.at,
                     );
                 }
                 self.no_change(at)
@@ -114,7 +115,7 @@ impl Registry {
                 Cause::ControlWorse => NotificationKind::ControlDegraded,
                 _ => NotificationKind::CanaryDegraded,
             };
-            rollout.add_notification(kind, &request.finding.message, at.revision(), request.at_ms);
+            rollout.add_notification(kind, &request.finding.message, at.revision(), request.at);
         }
 
         rollout.checkpoint = request.checkpoint.clone();
@@ -147,7 +148,7 @@ impl Registry {
 impl Rollout {
     /// The author and reason in the history, for a change that the rollout makes by itself. A
     /// reason that is too long is cut.
-    pub fn automatic_change(&self, reason: &str, at_ms: u64) -> Change {
+    pub fn automatic_change(&self, reason: &str, at: Timestamp) -> Change {
         let mut end = reason.len().min(REASON_BYTES_MAX);
         while !reason.is_char_boundary(end) {
             end -= 1;
@@ -159,7 +160,7 @@ impl Rollout {
                 identity: Identity::registry(),
             },
             reason: Reason::parse(&reason[..end]).unwrap_or_default(),
-            at_ms,
+            at,
             ..Change::default()
         }
     }

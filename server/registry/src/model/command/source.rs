@@ -6,6 +6,7 @@ use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentit
 use crate::model::rollout::Exit;
 use crate::model::source::{Namespace, SourceName, SourceNamespace, Workload};
 use crate::model::text::{Identity, Reason};
+use crate::model::timestamp::Timestamp;
 
 /// An instance as its source describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,8 +67,8 @@ pub struct SyncInstances {
     pub known: Option<Box<KnownService>>,
     /// The identity of the client. Empty without TLS.
     pub identity: Identity,
-    /// The time of the request, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the request.
+    pub at: Timestamp,
 }
 
 /// Allows the instances of one namespace in a service, or denies and removes them.

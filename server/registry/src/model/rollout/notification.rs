@@ -2,14 +2,15 @@
 //! sends those that the old one has not.
 
 use crate::model::revision::Revision;
+use crate::model::timestamp::Timestamp;
 
 /// One change of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notification {
     /// The revision of the change. It is unique within the rollout.
     pub revision: Revision,
-    /// The time of the change, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the change.
+    pub at: Timestamp,
     /// What has happened.
     pub kind: NotificationKind,
     /// The share of the step, in parts per 10,000.

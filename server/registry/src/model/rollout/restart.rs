@@ -1,12 +1,13 @@
 //! The instances of a rollout that ended without a drain.
 
 use crate::model::name::InstanceId;
+use crate::model::timestamp::Timestamp;
 
 /// The end of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exit {
-    /// The time of the end, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    /// The time of the end.
+    pub at: Timestamp,
     /// The exit code. After a signal, this is 128 plus the number of the signal. `None` if no
     /// supervisor has reported the end.
     pub code: Option<u32>,

@@ -56,7 +56,7 @@ impl Registry {
     ) -> Arc<ClusterChange> {
         self.record(ClusterChange {
             revision: at.revision(),
-            at_ms: change.at_ms,
+            at: change.at,
             description,
             author: change.author.clone(),
             reason: change.reason.clone(),

@@ -1,5 +1,7 @@
 //! The deploy script, run one line at a time under `set -e`.
 
+use std::time::Duration;
+
 use trimtab_registry::command::{Change, Command, NewCanary, StartRollout, Teardown};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Revision;
@@ -73,7 +75,7 @@ impl Job {
                     service: "s".parse().unwrap(),
                     group: self.group.parse().unwrap(),
                     predecessors: true,
-                    end_streams_after_ms: 0,
+                    end_streams_after: Duration::ZERO,
                     expected: None,
                     change: Change::default(),
                 }))?;
@@ -92,7 +94,7 @@ impl Job {
             plan: bake_for(seconds),
             replace: false,
             change: Change {
-                at_ms: team.log.now_ms,
+                at: team.log.now(),
                 ..Change::default()
             },
         }))?;

@@ -182,7 +182,7 @@ impl Team {
             .analyzer
             .get_or_insert_with(|| (bake.id, Analyzer::new(&bake, &History::default())));
         analyzer.sync_step(&bake);
-        analyzer.add(&self.log.registry, &bake, &[load], self.log.now_ms);
+        analyzer.add(&self.log.registry, &bake, &[load], self.log.now());
 
         let (to, finding) = analyzer.decide(&self.log.registry, &bake);
         let command = Command::MoveRollout(MoveRollout {
@@ -192,7 +192,7 @@ impl Team {
             to,
             finding,
             checkpoint: analyzer.checkpoint().encode_to_vec().into(),
-            at_ms: self.log.now_ms,
+            at: self.log.now(),
         });
         self.apply(&command).unwrap();
 

@@ -173,8 +173,8 @@ impl ServiceMetrics {
         let change_times = services.iter().filter_map(|service| {
             let name = ServiceName::parse(&service.service).ok()?;
             let stored = registry.service(&name)?;
-            let at_ms = stored.history().map(|change| change.at_ms).max()?;
-            Some((service_labels(service), at_ms as f64 / 1_000.0))
+            let at = stored.history().map(|change| change.at).max()?;
+            Some((service_labels(service), at.as_secs_f64()))
         });
         let help = "The last change of the route, in seconds since 1970";
         gauges(
@@ -230,7 +230,7 @@ impl Collector for ServiceMetrics {
         )?;
 
         let help = "When the gauges of services and groups were collected, in seconds since 1970";
-        let collected_at = [(Vec::new(), self.status.at_ms as f64 / 1_000.0)];
+        let collected_at = [(Vec::new(), self.status.at.as_secs_f64())];
         gauges(&mut encoder, "status_timestamp_seconds", help, collected_at)?;
 
         encode_alarms_and_rollouts(&mut encoder, &services)?;

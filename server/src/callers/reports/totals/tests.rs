@@ -1,9 +1,11 @@
 //! Tests of the totals of reports.
 
 use rand::{RngExt as _, SeedableRng as _};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{MethodRequests, RequestCount};
+use trimtab_registry::timestamp::Timestamp;
 
 use super::*;
 
@@ -42,7 +44,7 @@ fn requests(requests: u64, errors: u64, age_ms: u64) -> Load {
 fn recent(reports: &Reports, now: u64) -> ServiceLoad {
     let mut poll = Poll::default();
     poll.add(
-        1,
+        ReplicaId(1),
         Some(reports.totals(at(now), &[catalog()], TablePeriod::Total)),
     );
     poll.recent().for_service(&catalog()).clone()
@@ -202,10 +204,10 @@ fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
             ],
         );
         let mut poll = Poll::default();
-        poll.add(1, Some(reports.active_groups(at(second))));
-        history.add(second * 1_000, &poll);
+        poll.add(ReplicaId(1), Some(reports.active_groups(at(second))));
+        history.add(Timestamp::from_secs(second), &poll);
     }
-    let groups = history.for_service("catalog", 0).periods.remove(0).groups;
+    let groups = history.for_service("catalog", Timestamp::UNIX_EPOCH).periods.remove(0).groups;
     assert_eq!(
         Vec::from_iter(groups.iter().map(|group| (group.requests, group.errors))),
         [(3, 3), (6, 1)]

@@ -1,5 +1,7 @@
 //! A service for tests, created by the same commands as in production.
 
+use std::time::Duration;
+
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Register, Rollback,
     RollbackTarget, ServiceShift, SetStatus, Shift, Target, Teardown, Undo,
@@ -12,6 +14,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::{Identity, Reason};
+use trimtab_registry::timestamp::Timestamp;
 use trimtab_registry::view::ServiceView;
 
 const TERM: u64 = 1;
@@ -78,7 +81,7 @@ impl Catalog {
             service: Catalog::name(),
             instance,
             ttl: Ttl::default(),
-            at_ms: 1_700_000_000_000,
+            at: Timestamp::from_millis(1_700_000_000_000),
             known_route: None,
             started: None,
         }))
@@ -111,7 +114,7 @@ impl Catalog {
             service: Catalog::name(),
             group: GroupName::parse(group).expect("a name"),
             predecessors: false,
-            end_streams_after_ms: 0,
+            end_streams_after: Duration::ZERO,
             expected: None,
             change: change(),
         }));
@@ -140,7 +143,7 @@ impl Catalog {
         let lease = self.lease(id);
         self.apply(&Command::Deregister(Deregister {
             lease,
-            at_ms: 0,
+            at: Timestamp::UNIX_EPOCH,
             identity: Identity::default(),
             exit_code: None,
         }));
@@ -152,7 +155,7 @@ impl Catalog {
             lease,
             status,
             sequence: 0,
-            at_ms: 0,
+            at: Timestamp::UNIX_EPOCH,
             reason: Reason::default(),
         }));
     }
@@ -198,7 +201,7 @@ impl Catalog {
 fn change() -> Change {
     Change {
         reason: Reason::parse("release").expect("words"),
-        at_ms: 1_700_000_000_000,
+        at: Timestamp::from_millis(1_700_000_000_000),
         force: true,
         ..Change::default()
     }

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::timestamp::Timestamp;
 
 /// How long a takeover is remembered.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -24,13 +25,13 @@ pub(super) struct Takeovers(VecDeque<(Instant, LeaseKey)>);
 
 impl Takeovers {
     /// Finds takeovers in applied events. A registration that takes over an id ends the old lease
-    /// just before its own lease begins. `now_ms` is the wall clock.
-    pub(super) fn applied(&mut self, now: Instant, now_ms: u64, events: &[Event]) {
+    /// just before its own lease begins.
+    pub(super) fn applied(&mut self, now: Instant, wall_time: Timestamp, events: &[Event]) {
         // A replica that starts applies old registrations again. They would look like recent
         // takeovers, so the events before the last old change are skipped.
         let is_old = |event: &Event| match event {
             Event::InstancesChanged(change) => {
-                Duration::from_millis(now_ms.saturating_sub(change.at_ms)) > RETENTION
+                wall_time.saturating_duration_since(change.at) > RETENTION
             }
             _ => false,
         };
@@ -91,7 +92,7 @@ mod tests {
         let mut register = |seconds: u64, id: &str| {
             let events = catalog.register("v1", id, "127.0.0.1:4000", "z1", 100);
             let now = start + Duration::from_secs(seconds);
-            takeovers.applied(now, 0, &events);
+            takeovers.applied(now, Timestamp::UNIX_EPOCH, &events);
             takeovers.contested(now, &Catalog::name())
         };
         for (seconds, id) in [(0, "a"), (0, "b"), (5, "a"), (10, "a"), (10, "b")] {

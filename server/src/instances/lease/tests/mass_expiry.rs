@@ -1,6 +1,7 @@
 //! Tests of mass-expiry protection: which removals it delays, and for how long.
 
 use trimtab_registry::text::Reason;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::*;
 
@@ -121,21 +122,21 @@ fn loss_of_all_instances_of_one_replica_is_delayed() {
         let mut leader = Leader::new();
         let keys = leader.register_zones(&["a", "b"], 5).concat();
         let (dead, alive) = keys.split_at(lost);
-        leader.leases.renew(leader.now, 2, dead);
+        leader.leases.renew(leader.now, ReplicaId(2), dead);
         leader.keep_alive(alive, TTL + SECOND);
         assert_eq!(leader.left(dead), lost);
         let mass_expiry = leader.mass_expiry();
         if lost == 3 {
             assert_eq!(mass_expiry.scope, zone("a"), "most of that zone as well");
         }
-        assert_eq!(mass_expiry.via_replica(), Some(2));
+        assert_eq!(mass_expiry.via_replica(), Some(ReplicaId(2)));
         assert!(mass_expiry.reason().contains("replica 2"), "{mass_expiry}");
     }
     // A tenth of the service is too small a part for protection.
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 30);
     let (dead, alive) = keys.split_at(3);
-    leader.leases.renew(leader.now, 2, dead);
+    leader.leases.renew(leader.now, ReplicaId(2), dead);
     leader.keep_alive(alive, TTL + SECOND);
     assert_eq!(leader.left(dead), 0);
 }
@@ -225,7 +226,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
             lease,
             status,
             sequence: 0,
-            at_ms: 0,
+            at: Timestamp::UNIX_EPOCH,
             reason: Reason::default(),
         }));
     }
@@ -242,7 +243,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
             lease,
             status,
             sequence: 0,
-            at_ms: 0,
+            at: Timestamp::UNIX_EPOCH,
             reason: Reason::default(),
         }));
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use trimtab_registry::text::Reason;
+use trimtab_registry::timestamp::Timestamp;
 
 use super::*;
 use crate::instances::lease::expiry_stats::ExpiryStats;
@@ -159,12 +160,12 @@ proptest! {
             match step {
                 Step::Advance(millis) => leader.advance(Duration::from_millis(millis)),
                 Step::Renew(i, via) => {
-                    let lost = leader.leases.renew(leader.now, via, &keys[i..=i]);
+                    let lost = leader.leases.renew(leader.now, ReplicaId(via), &keys[i..=i]);
                     prop_assert_eq!(lost.is_empty(), leader.status(&keys[i]).is_some());
                     oracle.renew(leader.now, &keys[i]);
                 }
                 Step::Break(i, via) => {
-                    leader.leases.on_stream_closed(leader.now, via, &keys[i..=i]);
+                    leader.leases.on_stream_closed(leader.now, ReplicaId(via), &keys[i..=i]);
                     if let Some(model) = oracle.leases.get_mut(&keys[i]) {
                         model.broken = model.broken.or(Some(leader.now));
                     }
@@ -185,12 +186,12 @@ proptest! {
                 }
                 Step::Leave(i) => {
                     let lease = keys[i].clone();
-                    leader.apply(&Command::Deregister(Deregister { lease, at_ms: 0, identity: Identity::default(), exit_code: None }));
+                    leader.apply(&Command::Deregister(Deregister { lease, at: Timestamp::UNIX_EPOCH, identity: Identity::default(), exit_code: None }));
                 }
                 Step::Drain(i) => {
                     let (lease, status) = (keys[i].clone(), DeclaredStatus::Draining);
                     if leader.status(&lease).is_some() {
-                        leader.apply(&Command::SetStatus(SetStatus { lease, status, sequence: 0, at_ms: 0, reason: Reason::default() }));
+                        leader.apply(&Command::SetStatus(SetStatus { lease, status, sequence: 0, at: Timestamp::UNIX_EPOCH, reason: Reason::default() }));
                     }
                 }
                 Step::Lead => {

@@ -1,6 +1,8 @@
 //! Some services that call each other, with innocent changes and faults. Its true rate of failures
 //! is known.
 
+use std::time::Duration;
+
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::causes::FailedRequests;
@@ -19,6 +21,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::route::{WHOLE, Weights};
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
+use trimtab_registry::timestamp::Timestamp;
 
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::views::fallback::Coverage;
@@ -31,7 +34,7 @@ use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::service_health;
 use crate::monitor::stored_state::StoredState;
 
-const PERIOD_MS: u64 = 10_000;
+const PERIOD: Duration = Duration::from_secs(10);
 
 /// The periods before the faults begin. Innocent changes happen in them.
 const HEALTHY_PERIODS: u32 = 20;
@@ -80,7 +83,7 @@ pub(super) struct System {
     history: RecentHistory,
     /// To each service, in one period.
     requests: f64,
-    now_ms: u64,
+    now: Timestamp,
     random: StdRng,
 }
 
@@ -105,7 +108,7 @@ impl System {
             registry: Registry::default(),
             history: RecentHistory::default(),
             requests: random.random_range(200.0..5_000.0),
-            now_ms: 1_700_000_000_000,
+            now: Timestamp::from_millis(1_700_000_000_000),
             random,
         };
 
@@ -139,7 +142,7 @@ impl System {
                     service: self.services[index].name.clone(),
                     instance: spec(group, &format!("{group}-{number}"), &address, "z1", 100),
                     ttl: Ttl::default(),
-                    at_ms: self.now_ms,
+                    at: self.now,
                     known_route: None,
                     started: None,
                 });
@@ -203,7 +206,7 @@ impl System {
         for lease in leases {
             let command = Command::Deregister(Deregister {
                 lease,
-                at_ms: self.now_ms,
+                at: self.now,
                 identity: Identity::default(),
                 exit_code: None,
             });
@@ -228,7 +231,7 @@ impl System {
 
     fn change(&self) -> Change {
         Change {
-            at_ms: self.now_ms,
+            at: self.now,
             ..Change::default()
         }
     }
@@ -341,9 +344,9 @@ impl System {
 
     /// Lets 10 seconds pass. Returns what callers report about each service.
     fn record_period(&mut self) -> Vec<ServiceLoad> {
-        self.history.track_switches(&self.registry, self.now_ms);
-        let period_ms = self.now_ms..self.now_ms + PERIOD_MS;
-        self.now_ms = period_ms.end;
+        self.history.track_switches(&self.registry, self.now);
+        let period = self.now..self.now.saturating_add(PERIOD);
+        self.now = period.end;
 
         let mut loads = Vec::new();
         for (index, releases) in self.releases(&self.registry).into_iter().enumerate() {
@@ -373,7 +376,7 @@ impl System {
             }
 
             self.history
-                .add(self.services[index].name.as_str(), period_ms.clone(), &load);
+                .add(self.services[index].name.as_str(), period.clone(), &load);
             loads.push(load);
         }
         loads
@@ -413,9 +416,9 @@ impl System {
             .zip(&loads)
             .map(|(service, load)| self.describe(&service.name, load))
             .collect();
-        let incidents = Incidents::find(description.iter(), &failed_requests, self.now_ms);
+        let incidents = Incidents::find(description.iter(), &failed_requests, self.now);
         for service in &mut description {
-            incidents.explain(service, &self.registry, self.now_ms);
+            incidents.explain(service, &self.registry, self.now);
         }
 
         description
@@ -429,11 +432,11 @@ impl System {
         let service = self.registry.service(name).expect("registered");
         let details = ServiceDetails {
             requests: EarlierRequests {
-                long: self.history.windows(service, self.now_ms),
+                long: self.history.windows(service, self.now),
                 firing: Vec::new(),
             },
-            stored: StoredState::read(&self.registry, name, self.now_ms),
-            now_ms: self.now_ms,
+            stored: StoredState::read(&self.registry, name, self.now),
+            now: self.now,
             ..ServiceDetails::default()
         };
 

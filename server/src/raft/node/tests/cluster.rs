@@ -121,7 +121,7 @@ impl Cluster {
             let config = ReplicaConfig {
                 snapshot_count,
                 trailing_entries,
-                ..ReplicaConfig::new(Identity::without_cluster(id, 10 + id), 100 + id)
+                ..ReplicaConfig::new(Identity::without_cluster(ReplicaId(id), 10 + id), 100 + id)
             };
             cluster.configs.insert(id, config);
             cluster.start(id, Disk::new(size));
@@ -147,7 +147,7 @@ impl Cluster {
     /// Starts a replica with an empty disk that waits to be added to the cluster.
     pub(super) fn join(&mut self, id: u64, disk_id: u64) {
         let config = ReplicaConfig {
-            id,
+            id: ReplicaId(id),
             disk_id,
             ..self.configs[&1].clone()
         };
@@ -253,17 +253,17 @@ impl Cluster {
         let mut removal = RemovalConfirmations::default();
         for from in self.members.keys().copied().filter(knows) {
             let replica = &self.members[&from].replica;
-            let voters = replica.members().roles.voters.iter();
+            let voters = replica.members().voters();
             let notice = RemovalNotice {
-                from,
+                from: ReplicaId(from),
                 applied: replica.applied(),
-                voters: voters.map(|id| (*id, String::new())).collect(),
+                voters: voters.map(|id| (id, String::new())).collect(),
             };
             removal.add(notice, Duration::ZERO);
         }
         if removal.may_stop(Duration::ZERO) {
             let member = self.members.get_mut(&id).expect("a member");
-            member.fatal = Some(FatalError::Removed { id });
+            member.fatal = Some(FatalError::Removed { id: ReplicaId(id) });
         }
     }
 
@@ -289,10 +289,10 @@ impl Cluster {
                 Err(error) => panic!("not taken: {error}"),
             }
         } else {
-            self.at(from).report_unreachable(to);
+            self.at(from).report_unreachable(ReplicaId(to));
         }
         if is_snapshot {
-            self.at(from).report_snapshot(to, arrives);
+            self.at(from).report_snapshot(ReplicaId(to), arrives);
         }
     }
 

@@ -76,8 +76,8 @@ fn leader_that_contradicts_its_followers_stops_and_they_go_on() {
     };
     cluster.at(1).log_hashes.push(&other);
     cluster.tick(3);
-    assert_eq!(cluster.at(2).contradicted_by(), Some(1));
-    assert_eq!(cluster.at(3).contradicted_by(), Some(1));
+    assert_eq!(cluster.at(2).contradicted_by(), Some(ReplicaId(1)));
+    assert_eq!(cluster.at(3).contradicted_by(), Some(ReplicaId(1)));
     cluster.tick(TICKS_MAX);
     assert_eq!(diverged(&cluster), [1]);
     let leader = cluster.wait_for_leader(&[2, 3]);
@@ -106,13 +106,13 @@ fn follower_that_stores_nothing_is_reported_until_it_does() {
     cluster.elect(1);
     cluster.isolate(3);
     cluster.tick(MANY_TICKS);
-    assert_eq!(cluster.at(1).stuck_followers(), [0; 0], "it lacks nothing");
+    assert_eq!(cluster.at(1).stuck_followers(), [], "it lacks nothing");
     cluster.propose_all(1, 1..=1);
     cluster.tick(100);
-    assert_eq!(cluster.at(1).stuck_followers(), [0; 0]);
+    assert_eq!(cluster.at(1).stuck_followers(), []);
     cluster.tick(MANY_TICKS);
-    assert_eq!(cluster.at(1).stuck_followers(), [3]);
+    assert_eq!(cluster.at(1).stuck_followers(), [ReplicaId(3)]);
     cluster.heal();
     cluster.tick(10);
-    assert_eq!(cluster.at(1).stuck_followers(), [0; 0]);
+    assert_eq!(cluster.at(1).stuck_followers(), []);
 }

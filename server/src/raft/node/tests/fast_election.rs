@@ -19,11 +19,11 @@ fn kill(cluster: &mut Cluster, id: u64) {
 fn first_voter_leads_without_a_timeout_when_the_leader_process_ended() {
     let mut cluster = led_by_one(3);
     kill(&mut cluster, 1);
-    cluster.at(3).report_process_exited(1);
-    cluster.at(2).report_process_exited(1);
+    cluster.at(3).report_process_exited(ReplicaId(1));
+    cluster.at(2).report_process_exited(ReplicaId(1));
     cluster.settle();
     assert!(cluster.is_leader(2));
-    assert_eq!(cluster.at(3).leader_id(), 2);
+    assert_eq!(cluster.at(3).leader_id(), ReplicaId(2));
     cluster.propose(2, 9).expect("it leads");
     cluster.settle();
     assert_eq!(cluster.at(2).applied(), cluster.at(3).applied());
@@ -33,10 +33,10 @@ fn first_voter_leads_without_a_timeout_when_the_leader_process_ended() {
 fn voter_campaigns_again_until_the_others_know_that_the_leader_process_ended() {
     let mut cluster = led_by_one(3);
     kill(&mut cluster, 1);
-    cluster.at(2).report_process_exited(1);
+    cluster.at(2).report_process_exited(ReplicaId(1));
     cluster.settle();
     assert!(!cluster.is_leader(2), "nobody else was told");
-    cluster.at(3).report_process_exited(1);
+    cluster.at(3).report_process_exited(ReplicaId(1));
     cluster.tick(2);
     assert!(cluster.is_leader(2) || cluster.is_leader(3));
 }
@@ -49,8 +49,8 @@ fn second_voter_wins_when_the_first_lacks_committed_entries() {
     let committed = cluster.at(1).commit();
     cluster.heal();
     kill(&mut cluster, 1);
-    cluster.at(2).report_process_exited(1);
-    cluster.at(3).report_process_exited(1);
+    cluster.at(2).report_process_exited(ReplicaId(1));
+    cluster.at(3).report_process_exited(ReplicaId(1));
     cluster.tick(2);
     assert!(cluster.is_leader(3));
     cluster.assert_converged();
@@ -63,7 +63,7 @@ fn five_replicas_with_two_dead_elect_a_leader_without_timeout() {
     kill(&mut cluster, 1);
     kill(&mut cluster, 2);
     for id in 3..=5 {
-        cluster.at(id).report_process_exited(1);
+        cluster.at(id).report_process_exited(ReplicaId(1));
     }
     cluster.tick(2);
     let leader = cluster.wait_for_leader(&[3, 4, 5]);
@@ -74,16 +74,16 @@ fn five_replicas_with_two_dead_elect_a_leader_without_timeout() {
 fn false_report_of_an_ended_process_does_not_depose_the_leader() {
     let mut cluster = led_by_one(3);
     let term = cluster.at(1).term();
-    cluster.at(2).report_process_exited(1);
+    cluster.at(2).report_process_exited(ReplicaId(1));
     cluster.settle();
     cluster.tick(3);
     assert!(cluster.is_leader(1));
-    assert_eq!(cluster.at(2).leader_id(), 1);
+    assert_eq!(cluster.at(2).leader_id(), ReplicaId(1));
     assert_eq!(cluster.at(1).term(), term);
     // A report about a replica that does not lead has no effect either.
-    cluster.at(2).report_process_exited(3);
-    cluster.at(1).report_process_exited(3);
+    cluster.at(2).report_process_exited(ReplicaId(3));
+    cluster.at(1).report_process_exited(ReplicaId(3));
     cluster.settle();
     assert!(cluster.is_leader(1));
-    assert_eq!(cluster.at(2).leader_id(), 1);
+    assert_eq!(cluster.at(2).leader_id(), ReplicaId(1));
 }

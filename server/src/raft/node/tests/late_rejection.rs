@@ -12,7 +12,7 @@ fn follower_catches_up(snapshot_count: u64) {
     cluster.assert_converged();
 
     // Only a leader that probes a follower takes the hint of a rejection.
-    cluster.at(1).report_unreachable(3);
+    cluster.at(1).report_unreachable(ReplicaId(3));
     let progress = |cluster: &mut Cluster| {
         let progress = cluster.at(1).node.raft.prs().get(3).expect("a follower");
         (progress.matched, progress.next_idx)

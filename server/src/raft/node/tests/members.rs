@@ -12,25 +12,25 @@ const DELIVERIES_MAX: usize = 120;
 fn add(id: u64, disk_id: u64) -> Change {
     let address = format!("replica-{disk_id}:1");
     let member = Member { address, disk_id };
-    Change::Add { id, member }
+    Change::Add { id: ReplicaId(id), member }
 }
 
 fn promote(id: u64) -> Change {
     Change::Promote {
-        id,
+        id: ReplicaId(id),
         replacing: None,
     }
 }
 
 fn replace(replaced: u64, id: u64) -> Change {
     Change::Promote {
-        id,
-        replacing: Some(replaced),
+        id: ReplicaId(id),
+        replacing: Some(ReplicaId(replaced)),
     }
 }
 
 fn remove(id: u64) -> Change {
-    Change::Remove { id, force: false }
+    Change::Remove { id: ReplicaId(id), force: false }
 }
 
 impl Cluster {
@@ -63,7 +63,7 @@ impl Cluster {
     fn learner(&mut self, leader: u64, id: u64) {
         self.join(id, 10 + id);
         self.change(leader, &add(id, 10 + id));
-        assert_eq!(self.at(leader).lag_of(id), 0);
+        assert_eq!(self.at(leader).lag_of(ReplicaId(id)), 0);
     }
 
     fn voters(&mut self, at: u64) -> Vec<u64> {
@@ -152,7 +152,7 @@ fn learner_gets_entries_and_is_not_part_of_the_quorum() {
     cluster.tick(60);
     assert_ne!(cluster.at(3).role(), Role::Leader);
     // The learner forgets a leader from which it receives no messages.
-    assert_eq!(cluster.at(4).leader_id(), 0);
+    assert_eq!(cluster.at(4).leader_id(), ReplicaId::NONE);
     assert!(!cluster.at(4).can_read());
     assert_eq!(cluster.at(4).role(), Role::Follower);
 }
@@ -181,7 +181,7 @@ fn second_change_of_members_is_refused_until_the_first_is_complete() {
     );
     cluster.tick(3);
     cluster.assert_converged();
-    assert!(cluster.at(1).membership().get(5).is_none());
+    assert!(cluster.at(1).membership().get(ReplicaId(5)).is_none());
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn dead_voter_is_replaced_in_one_change_and_learns_of_it_later() {
     );
     assert_eq!(
         cluster.propose_change(1, &remove(9)),
-        Err(ChangeError::NotAMember { id: 9 })
+        Err(ChangeError::NotAMember { id: ReplicaId(9) })
     );
 }
 
@@ -222,7 +222,7 @@ fn removed_replica_stops_when_it_learns_of_the_removal() {
     cluster.assert_converged();
     assert_eq!(cluster.voters(2), [1, 2, 4]);
     if let Some(fatal) = cluster.fatal(3) {
-        assert_eq!(*fatal, FatalError::Removed { id: 3 });
+        assert_eq!(*fatal, FatalError::Removed { id: ReplicaId(3) });
         assert!(fatal.to_string().contains("trimtab cluster readmit 3"));
     }
 }
@@ -291,7 +291,7 @@ fn removed_leader_stops_and_the_others_continue() {
     assert_eq!(cluster.fatal(2), None);
     cluster.heal();
     cluster.tick(60);
-    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: 2 }));
+    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: ReplicaId(2) }));
     let leader = cluster.wait_for_leader(&[1, 3]);
     cluster.propose_all(leader, 1..=1);
     cluster.assert_converged();
@@ -340,7 +340,7 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
     cluster.propose_all(leader, 1..=1);
     cluster.tick(5);
     assert_eq!(cluster.voters(leader), [2, 3]);
-    assert_eq!(cluster.fatal(1), Some(&FatalError::Removed { id: 1 }));
+    assert_eq!(cluster.fatal(1), Some(&FatalError::Removed { id: ReplicaId(1) }));
 }
 
 #[test]
@@ -388,7 +388,7 @@ fn returning_replica_follows_a_leader_with_a_reused_id() {
     cluster.change(1, &promote(2));
     cluster
         .at(1)
-        .transfer_leadership(Some(2))
+        .transfer_leadership(Some(ReplicaId(2)))
         .expect("has it all");
     cluster.wait_for_leader(&[2]);
     cluster.propose_all(2, 1..=2);
@@ -400,7 +400,7 @@ fn returning_replica_follows_a_leader_with_a_reused_id() {
         cluster
             .at(4)
             .membership()
-            .get(2)
+            .get(ReplicaId(2))
             .map(|member| member.disk_id),
         Some(22)
     );
@@ -439,7 +439,7 @@ fn last_voter_knows_of_a_removal_before_the_removed_replica_does() {
         Ok(ChangeProposal::Appended)
     );
     cluster.settle();
-    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: 2 }));
+    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: ReplicaId(2) }));
     // It must not need the vote of the removed replica.
     cluster.restart(1);
     cluster.wait_for_leader(&[1]);
@@ -464,21 +464,21 @@ fn reused_id_with_new_disk_is_accepted() {
     cluster.heal();
     assert_eq!(
         cluster.propose_change(1, &add(3, 33)),
-        Err(ChangeError::DiskMismatch { id: 3 })
+        Err(ChangeError::DiskMismatch { id: ReplicaId(3) })
     );
     let rejected = cluster.at(1).step(33, stale.clone());
-    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: 3, .. })) = rejected
+    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: ReplicaId(3), .. })) = rejected
     else {
         panic!("{rejected:?}");
     };
     cluster.change(1, &remove(3));
     assert_eq!(
         cluster.propose_change(1, &add(3, 13)),
-        Err(ChangeError::DiskRemoved { id: 3 })
+        Err(ChangeError::DiskRemoved { id: ReplicaId(3) })
     );
     cluster.change(1, &add(3, 33));
     let rejected = cluster.at(1).step(13, stale);
-    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: 3, .. })) = rejected
+    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: ReplicaId(3), .. })) = rejected
     else {
         panic!("{rejected:?}");
     };
@@ -496,10 +496,10 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
     cluster.elect(1);
     cluster.tick(3);
     let rejected = [
-        (add(2, 99), ChangeError::DiskMismatch { id: 2 }),
-        (add(4, 12), ChangeError::DiskTaken { id: 4, other: 2 }),
-        (promote(9), ChangeError::NotAMember { id: 9 }),
-        (remove(1), ChangeError::IsLeader { id: 1 }),
+        (add(2, 99), ChangeError::DiskMismatch { id: ReplicaId(2) }),
+        (add(4, 12), ChangeError::DiskTaken { id: ReplicaId(4), other: ReplicaId(2) }),
+        (promote(9), ChangeError::NotAMember { id: ReplicaId(9) }),
+        (remove(1), ChangeError::IsLeader { id: ReplicaId(1) }),
     ];
     for (change, error) in rejected {
         assert_eq!(cluster.propose_change(1, &change), Err(error));
@@ -513,9 +513,9 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
         address: address.clone(),
         disk_id: 77,
     };
-    let taken = cluster.propose_change(1, &Change::Add { id: 4, member });
+    let taken = cluster.propose_change(1, &Change::Add { id: ReplicaId(4), member });
     let (id, other) = (4, 2);
-    assert_eq!(taken, Err(ChangeError::AddressTaken { id, address, other }));
+    assert_eq!(taken, Err(ChangeError::AddressTaken { id: ReplicaId(id), address, other: ReplicaId(other) }));
 
     cluster.isolate(2);
     cluster.tick(25);
@@ -523,7 +523,7 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
         .propose_change(1, &remove(3))
         .expect_err("1 alone of two");
     assert!(lost.to_string().contains("replica 2"), "{lost}");
-    let forced = Change::Remove { id: 3, force: true };
+    let forced = Change::Remove { id: ReplicaId(3), force: true };
     assert_eq!(
         cluster.propose_change(1, &forced),
         Ok(ChangeProposal::Appended)
@@ -533,7 +533,7 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
     alone.elect(1);
     assert_eq!(
         alone.propose_change(1, &remove(1)),
-        Err(ChangeError::LastVoter { id: 1 })
+        Err(ChangeError::LastVoter { id: ReplicaId(1) })
     );
 }
 
@@ -547,7 +547,7 @@ fn learner_is_promoted_only_when_it_has_caught_up_and_is_active() {
     let behind = cluster
         .propose_change(1, &promote(2))
         .expect_err("it lacks 1,100");
-    let ChangeError::Behind { id: 2, behind } = behind else {
+    let ChangeError::Behind { id: ReplicaId(2), behind } = behind else {
         panic!("{behind:?}");
     };
     assert!(behind >= 1_000);
@@ -557,7 +557,7 @@ fn learner_is_promoted_only_when_it_has_caught_up_and_is_active() {
     cluster.tick(25);
     assert_eq!(
         cluster.propose_change(1, &promote(2)),
-        Err(ChangeError::Unresponsive { id: 2 })
+        Err(ChangeError::Unresponsive { id: ReplicaId(2) })
     );
     cluster.heal();
     cluster.tick(5);
@@ -570,10 +570,10 @@ fn leadership_is_transferred_to_the_named_voter_and_never_to_a_learner() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.learner(1, 4);
-    let rejected = cluster.at(1).transfer_leadership(Some(4));
-    assert_eq!(rejected, Err(LeaderTransferError::NotAVoter { id: 4 }));
-    assert_eq!(cluster.at(1).transfer_leadership(Some(1)), Ok(()));
-    assert_eq!(cluster.at(1).transfer_leadership(Some(3)), Ok(()));
+    let rejected = cluster.at(1).transfer_leadership(Some(ReplicaId(4)));
+    assert_eq!(rejected, Err(LeaderTransferError::NotAVoter { id: ReplicaId(4) }));
+    assert_eq!(cluster.at(1).transfer_leadership(Some(ReplicaId(1))), Ok(()));
+    assert_eq!(cluster.at(1).transfer_leadership(Some(ReplicaId(3))), Ok(()));
     cluster.settle();
     assert_eq!(cluster.at(3).role(), Role::Leader);
 

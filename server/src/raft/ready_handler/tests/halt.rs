@@ -74,9 +74,9 @@ fn failed_disk_of_the_leader_starts_an_election_at_once() {
     cluster.settle();
     let others = cluster.others(leader);
     let next = cluster.at(others[0]).status().leader_id;
-    assert!(others.contains(&next), "{next}");
-    assert!(cluster.at(next).status().term > term);
-    cluster.propose(next, "i4");
+    assert!(others.contains(&next.0), "{next}");
+    assert!(cluster.at(next.0).status().term > term);
+    cluster.propose(next.0, "i4");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn replica_with_failed_disk_serves_reads_and_refuses_changes() {
     cluster.tick();
     cluster.tick();
     let status = cluster.at(broken).status();
-    assert_eq!(status.leader(), Some(leader));
+    assert_eq!(status.leader(), Some(ReplicaId(leader)));
     assert!(!status.has_leader(), "what it serves may be old");
     let rejected = propose(cluster.at(broken), "i4").try_recv();
     assert!(
