@@ -1,33 +1,35 @@
-// The changes that the console can make. Each has its request, its command line, and its texts.
+// Operator actions, each with its API request, CLI equivalent and UI text.
 
-/** @import { Action as Advised } from 'trimtab-api' */
-import { WHOLE, share } from './format.js';
+/** @import { Action as SuggestedAction } from 'trimtab-api' */
+import { share, TOTAL_WEIGHT } from './format.js';
 
 /**
  * @typedef {object} Action
  * @property {string} service
- * @property {string} label The text of its buttons.
+ * @property {string} label Button text.
  * @property {string} title
- * @property {string} effect What it does.
- * @property {string} path Below the path of the service.
+ * @property {string} effect Description shown in the confirmation dialog.
+ * @property {string} path API path, relative to the service.
  * @property {object} body
- * @property {string[]} words The same change as arguments of `trimtab`.
- * @property {boolean} [isUrgent] It takes calls away from a release or an instance.
- * @property {'revision' | 'dry_run'} [guard] How to ensure that the result is that of the preview: by the expected
- *   revision, or by a second dry run if the request has no such field. Unset: the result does not depend on the route.
- * @property {{basisPoints: number, change: (basisPoints: number) => Action}} [share] The user can choose a share.
+ * @property {string[]} args Equivalent `trimtab` arguments.
+ * @property {boolean} [isDestructive] Whether it removes traffic from a release or instance.
+ * @property {'revision' | 'dry_run'} [guard] How to verify that the preview still holds: with an
+ *   expected revision, or with a second dry run if the request has no such field. Omitted when the
+ *   result doesn't depend on the route.
+ * @property {{basisPoints: number, change: (basisPoints: number) => Action}} [share] Present when
+ *   the user can choose a weight.
  */
 
 /** @type {(service: string, group: string) => Action} */
 export const rollBack = (service, group) => ({
   service,
   label: `Roll back ${group}`,
-  title: `Roll back ${group} of ${service}`,
-  effect: `${group} gets no more calls. Its instances keep running.`,
+  title: `Roll back ${service} ${group}`,
+  effect: `${group} will stop receiving traffic. Its instances will keep running.`,
   path: 'rollback',
   body: { group },
-  words: ['rollback', service, group],
-  isUrgent: true,
+  args: ['rollback', service, group],
+  isDestructive: true,
   guard: 'revision',
 });
 
@@ -36,27 +38,27 @@ export const switchTo = (service, group) => ({
   service,
   label: `Switch to ${group}`,
   title: `Switch ${service} to ${group}`,
-  effect: `${group} gets all calls.`,
+  effect: `${group} will receive 100% of traffic.`,
   path: 'switch',
   body: { group },
-  words: ['switch', service, group],
+  args: ['switch', service, group],
   guard: 'revision',
 });
 
 /**
- * A canary only raises a share, so lowering one takes a shift that names every weight.
- * @type {(service: string, group: string, basisPoints: number, current: Record<string, number>) => Pick<Action, 'path' | 'body' | 'words'>}
+ * `canary` can only raise a weight, so lowering one requires a `shift` that lists every group.
+ * @type {(service: string, group: string, basisPoints: number, current: Record<string, number>) => Pick<Action, 'path' | 'body' | 'args'>}
  */
 function shareRequest(service, group, basisPoints, current) {
   if (basisPoints >= (current[group] ?? 0)) {
-    const words = ['canary', service, group, '--share', share(basisPoints)];
-    return { path: 'canary', body: { group, basis_points: basisPoints }, words };
+    const args = ['canary', service, group, '--share', share(basisPoints)];
+    return { path: 'canary', body: { group, basis_points: basisPoints }, args };
   }
 
-  // Each group takes its part of what's left, so rounding can't change the total.
+  // Allocate from the running remainder so that rounding can't change the total.
   const weights = { [group]: basisPoints };
-  let leftBefore = WHOLE - current[group];
-  let left = WHOLE - basisPoints;
+  let leftBefore = TOTAL_WEIGHT - current[group];
+  let left = TOTAL_WEIGHT - basisPoints;
   for (const [name, weight] of Object.entries(current).filter(([other]) => other !== group)) {
     weights[name] = Math.round((left * weight) / leftBefore);
     left -= weights[name];
@@ -64,15 +66,16 @@ function shareRequest(service, group, basisPoints, current) {
   }
 
   const shares = Object.entries(weights).map(([name, weight]) => `${name}=${share(weight)}`);
-  return { path: 'shift', body: { weights }, words: ['shift', service, ...shares] };
+  return { path: 'shift', body: { weights }, args: ['shift', service, ...shares] };
 }
 
 /** @type {(service: string, group: string, basisPoints: number, current: Record<string, number>) => Action} */
 export const setShare = (service, group, basisPoints, current) => ({
   service,
-  label: 'Set share',
-  title: `Set the share of ${group} in ${service}`,
-  effect: 'The other groups keep their proportions in the rest. Nothing is rolled back automatically.',
+  label: 'Set weight',
+  title: `Set weight for ${service} ${group}`,
+  effect:
+    'The remaining traffic is split proportionally among the other groups. There is no automatic rollback.',
   ...shareRequest(service, group, basisPoints, current),
   guard: 'revision',
   share: { basisPoints, change: (chosen) => setShare(service, group, chosen, current) },
@@ -82,84 +85,108 @@ export const setShare = (service, group, basisPoints, current) => ({
 export const drain = (service, id) => ({
   service,
   label: 'Drain',
-  title: `Drain ${id} of ${service}`,
-  effect: `${id} completes its calls and gets no new ones, until you undrain it.`,
+  title: `Drain ${service} instance ${id}`,
+  effect: `${id} will finish in-flight requests and receive no new ones until you undrain it.`,
   path: `instances/${encodeURIComponent(id)}/drain`,
   body: {},
-  words: ['instance', 'drain', service, id],
-  isUrgent: true,
+  args: ['instance', 'drain', service, id],
+  isDestructive: true,
 });
 
 /** @type {(service: string, id: string) => Action} */
 export const undrain = (service, id) => ({
   service,
   label: 'Undrain',
-  title: `Undrain ${id} of ${service}`,
-  effect: `${id} gets calls again when it is ready.`,
+  title: `Undrain ${service} instance ${id}`,
+  effect: `${id} will receive traffic again once it is ready.`,
   path: `instances/${encodeURIComponent(id)}/undrain`,
   body: {},
-  words: ['instance', 'undrain', service, id],
+  args: ['instance', 'undrain', service, id],
 });
 
 /** @type {(service: string, group: string, retry: boolean) => Action} */
 export const startRollout = (service, group, retry) => ({
   service,
   label: retry ? 'Retry rollout' : 'Start rollout',
-  title: `${retry ? 'Retry' : 'Start'} the rollout of ${group} in ${service}`,
-  effect: `${group} gets more calls step by step, by the default plan. It is rolled back if it fails.`,
+  title: `${retry ? 'Retry' : 'Start'} rollout of ${service} ${group}`,
+  effect: `Traffic will shift to ${group} in steps using the default plan, and roll back if canary analysis fails.`,
   path: 'rollout',
   body: { group, retry },
-  words: ['rollout', 'start', service, group, ...(retry ? ['--retry'] : [])],
+  args: ['rollout', 'start', service, group, ...(retry ? ['--retry'] : [])],
 });
 
 /**
- * The ways to steer a rollout. Each applies to all of its services.
- * @param {{id?: number, targets: {service: string, canary: string}[]}} rollout Without `id`: the current one.
+ * Returns the actions that control a rollout. Each applies to all of the rollout's services.
+ * @param {{id?: number, targets: {service: string, canary: string}[]}} rollout Omit `id` to target
+ *   the current rollout.
  */
-export function steering({ id, targets: [{ service, canary }] }) {
+export function rolloutActions({ id, targets: [{ service, canary }] }) {
   /** @type {(verb: string, label: string, effect: string) => Action} */
-  const steer = (verb, label, effect) => ({
+  const control = (verb, label, effect) => ({
     service,
     label,
-    title: `${label} the rollout of ${canary} in ${service}`,
+    title: `${label} rollout of ${service} ${canary}`,
     effect,
     path: `rollout/${verb}`,
     body: id ? { expected_id: id } : { group: canary },
-    words: ['rollout', verb, service, canary],
+    args: ['rollout', verb, service, canary],
   });
   const { label, title } = rollBack(service, canary);
-  const promote = steer('promote', 'Promote', 'The rollout makes its next step now, whatever the evidence says.');
-  const abort = steer('abort', label, `This aborts the rollout. ${canary} gets no more calls.`);
+  const promote = control(
+    'promote',
+    'Promote',
+    'The rollout will advance to the next step now, regardless of canary analysis.',
+  );
+  const abort = control(
+    'abort',
+    label,
+    `The rollout will be aborted and ${canary} will stop receiving traffic.`,
+  );
   return {
-    pause: steer('pause', 'Pause', 'The rollout stays at this step. Failures still roll it back.'),
-    resume: steer('resume', 'Resume', 'The rollout continues when this step has passed.'),
+    pause: control(
+      'pause',
+      'Pause',
+      'The rollout will stay at the current step. Automatic rollback remains active.',
+    ),
+    resume: control('resume', 'Resume', 'The rollout will continue once the current step passes.'),
     promote: /** @type {Action} */ ({ ...promote, guard: 'dry_run' }),
-    abort: { ...abort, title, isUrgent: true },
+    abort: { ...abort, title, isDestructive: true },
   };
 }
 
 /**
- * The change that an alarm or a refusal advises. `undefined` if the console cannot make it.
- * @param {Advised} advised
+ * Converts an alarm's or error's suggestion to an action, if the console supports it.
+ * @param {SuggestedAction} suggested
  * @returns {Action | undefined}
  */
-export function proposal({ kind, service, target }) {
-  const steer = steering({ targets: [{ service, canary: target }] });
+export function suggestedAction({ kind, service, target }) {
+  const rollout = rolloutActions({ targets: [{ service, canary: target }] });
   switch (kind) {
-    case 'rollback': return rollBack(service, target);
-    case 'switch': return switchTo(service, target);
-    case 'drain': return { ...drain(service, target), label: `Drain ${target}` };
-    case 'undrain': return { ...undrain(service, target), label: `Undrain ${target}` };
-    case 'start_rollout': return startRollout(service, target, false);
-    case 'retry_rollout': return startRollout(service, target, true);
-    case 'promote': return steer.promote;
-    case 'abort': return steer.abort;
-    default: return undefined;
+    case 'rollback':
+      return rollBack(service, target);
+    case 'switch':
+      return switchTo(service, target);
+    case 'drain':
+      return { ...drain(service, target), label: `Drain ${target}` };
+    case 'undrain':
+      return { ...undrain(service, target), label: `Undrain ${target}` };
+    case 'start_rollout':
+      return startRollout(service, target, false);
+    case 'retry_rollout':
+      return startRollout(service, target, true);
+    case 'promote':
+      return rollout.promote;
+    case 'abort':
+      return rollout.abort;
+    default:
+      return undefined;
   }
 }
 
-/** @param {string[]} words Arguments of `trimtab`. They are quoted for a POSIX shell. */
-export function commandLine(words) {
-  const quoted = words.map((word) => (/^[\w%+,./:=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`));
+/** @param {string[]} args `trimtab` arguments, to be quoted for a POSIX shell. */
+export function commandLine(args) {
+  const quoted = args.map((word) =>
+    /^[\w%+,./:=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`,
+  );
   return ['trimtab', ...quoted].join(' ');
 }

@@ -1,4 +1,4 @@
-// Keeps the choices on a page in its URL, so that a pasted link shows the same.
+// Stores page state in the query string so that links are shareable.
 
 import { redraw } from './redraw.js';
 

@@ -1,8 +1,8 @@
-// Shows the health of a service, and alarms with their start and the action that they propose.
+// Service health badges, and alarm lists with suggested actions.
 
 /** @import { Tone } from './parts.js' */
 /** @import { Alarm, DescribeResponse } from 'trimtab-api' */
-import { proposal } from './actions.js';
+import { suggestedAction } from './actions.js';
 import { ROOT, servicePath } from './api.js';
 import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
@@ -19,10 +19,10 @@ export const likelyCause = ({ alarms }) => alarms.find((alarm) => alarm.likely_c
 /** @param {DescribeResponse} service */
 export function healthBadge(service) {
   const { health, rollout } = service;
-  // Red is for the cause of a failure, so that an operator looks there first.
+  // Reserve red for the root cause so that operators look there first.
   if (health === 'degraded' && likelyCause(service)) return badge('warn', 'Affected');
-  // A failing canary has no alarm while its rollout judges it.
-  if (health === 'healthy' && rollout && isFailing(rollout)) return badge('bad', 'Canary fails');
+  // A failing canary doesn't raise an alarm while it's under analysis.
+  if (health === 'healthy' && rollout && isFailing(rollout)) return badge('bad', 'Canary failing');
   return badge(HEALTH_TONES[health] ?? 'plain', label(health));
 }
 
@@ -34,18 +34,33 @@ export function alarmList(alarms) {
 /** @param {Alarm} alarm */
 function alarmItem(alarm) {
   const tone = alarm.severity === 'warning' ? 'warn' : 'bad';
-  const action = alarm.action && proposal(alarm.action);
-  const since = alarm.since && [` · since ${timeOfDay(Date.parse(alarm.since))}, `, ago(alarm.since)];
-  return h('li.alarm', { key: `${alarm.kind} ${alarm.group} ${alarm.replica_id}`, class: tone },
+  const action = alarm.action && suggestedAction(alarm.action);
+  const since = alarm.since && [
+    ` · since ${timeOfDay(Date.parse(alarm.since))}, `,
+    ago(alarm.since),
+  ];
+  return h(
+    'li.alarm',
+    { key: `${alarm.kind} ${alarm.group} ${alarm.replica_id}`, class: tone },
     icon(tone),
-    h('div.alarm-text', {},
+    h(
+      'div.alarm-text',
+      {},
       h('p.alarm-message', {}, prose(alarm.message)),
       alarm.details.map((sentence) => h('p', {}, prose(sentence))),
-      alarm.likely_cause && h('p', {}, 'The next step is on ', pageLink(alarm.likely_cause), '.'),
-      h('p.muted', {}, label(alarm.severity), since)),
-    (alarm.advice || alarm.action) && h('div.alarm-action', { class: !action && 'below' },
-      alarm.advice && h('span', {}, prose(alarm.action ? `${alarm.advice}:` : alarm.advice)),
-      action ? actionButton(action, action.isUrgent ? 'danger' : 'primary') : alarm.action && linkOrCommand(alarm.action)));
+      alarm.likely_cause && h('p', {}, 'Likely cause: ', pageLink(alarm.likely_cause)),
+      h('p.muted', {}, label(alarm.severity), since),
+    ),
+    (alarm.advice || alarm.action) &&
+      h(
+        'div.alarm-action',
+        { class: !action && 'below' },
+        alarm.advice && h('span', {}, prose(alarm.action ? `${alarm.advice}:` : alarm.advice)),
+        action
+          ? actionButton(action, action.isDestructive ? 'danger' : 'primary')
+          : alarm.action && linkOrCommand(alarm.action),
+      ),
+  );
 }
 
 /** @param {import('trimtab-api').Action} action */
@@ -54,4 +69,4 @@ function linkOrCommand({ kind, service, command: line }) {
 }
 
 /** @param {string} service */
-const pageLink = (service) => h('a.link', { href: ROOT + servicePath(service) }, `the page of ${service}`);
+const pageLink = (service) => h('a.link', { href: ROOT + servicePath(service) }, service);

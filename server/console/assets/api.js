@@ -1,9 +1,9 @@
-// Sends requests to the HTTP API. Each failure becomes an ApiError.
+// HTTP API client.
 
 const READ_TIMEOUT_MS = 15_000;
 const CHANGE_TIMEOUT_MS = 40_000;
 
-/** The path of the first page, without its last slash. A proxy may serve the console below a prefix. */
+/** The console's base path, without a trailing slash. A proxy may add a prefix. */
 export const ROOT = new URL('..', import.meta.url).pathname.slice(0, -1);
 
 export class ApiError extends Error {
@@ -17,12 +17,12 @@ export class ApiError extends Error {
   }
 
   /**
-   * Any other exception means that no complete answer arrived.
+   * Converts an exception, treating anything but an ApiError as a missing or incomplete response.
    * @param {unknown} error
    */
   static from(error) {
     if (error instanceof ApiError) return error;
-    return new ApiError({ code: 'no_answer', message: `${location.host} does not answer` });
+    return new ApiError({ code: 'no_response', message: `${location.host} is not responding` });
   }
 }
 
@@ -32,18 +32,27 @@ export function servicePath(service) {
 }
 
 /**
- * Returns the response if it is a success.
- * @param {string} path Below `/api/v1`.
+ * Sends a request and throws unless the response is successful.
+ * @param {string} path Relative to `/api/v1`.
  * @param {RequestInit} options
  */
 export async function send(path, options) {
-  const response = await fetch(`${ROOT}/api/v1${path}`, { cache: 'no-store', redirect: 'manual', ...options });
+  const response = await fetch(`${ROOT}/api/v1${path}`, {
+    cache: 'no-store',
+    redirect: 'manual',
+    ...options,
+  });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
   if (!body?.error && (response.status === 401 || response.type === 'opaqueredirect')) {
-    throw new ApiError({ code: 'login_ended', message: 'your login has ended' });
+    throw new ApiError({ code: 'session_expired', message: 'Your session has expired' });
   }
-  throw new ApiError(body?.error ?? { code: 'no_answer', message: `the answer has HTTP status ${response.status}` });
+  throw new ApiError(
+    body?.error ?? {
+      code: 'no_response',
+      message: `Request failed with HTTP status ${response.status}`,
+    },
+  );
 }
 
 /**

@@ -1,4 +1,4 @@
-// Makes one change: the dry run, the request, and the count of the callers that follow.
+// The lifecycle of a change: preview it with a dry run, apply it, then track caller acks.
 
 /** @import { Action } from './actions.js' */
 /** @import { AcksResponse, Instance, Rollout, RouteChange } from 'trimtab-api' */
@@ -7,7 +7,7 @@ import { Polled } from './polled.js';
 import { redraw } from './redraw.js';
 
 /**
- * The fields of the responses to all actions.
+ * The union of all actions' response fields.
  * @typedef {object} Result
  * @property {string[]} warnings
  * @property {number} [revision]
@@ -16,23 +16,32 @@ import { redraw } from './redraw.js';
  * @property {Instance | null} [instance]
  */
 
-/** After these errors the change was certainly not made. */
-const REFUSALS = new Set([
-  'invalid_argument', 'permission_denied', 'not_found', 'rejected', 'not_ready', 'conflict', 'unavailable',
-  'login_ended',
+/** Error codes that guarantee the change wasn't applied. */
+const REJECTION_CODES = new Set([
+  'invalid_argument',
+  'permission_denied',
+  'not_found',
+  'rejected',
+  'not_ready',
+  'conflict',
+  'unavailable',
+  'session_expired',
 ]);
 const ROUTE_CHANGED = { code: 'conflict', message: 'The route has changed since the preview' };
 
 export class Change {
-  /** @type {'previewing' | 'previewed' | 'refused' | 'sending' | 'unknown' | 'made'} */
+  /** @type {'previewing' | 'previewed' | 'rejected' | 'sending' | 'unknown' | 'applied'} */
   stage = 'previewing';
-  /** @type {Result | undefined} Of the dry run, and then of the change. */
+  /** @type {Result | undefined} The dry run's result, until the change is applied. */
   result;
   /** @type {ApiError | undefined} */
   error;
-  /** @type {Polled<AcksResponse[]> | undefined} For each changed service. Unset if callers get nothing new. */
+  /**
+   * @type {Polled<AcksResponse[]> | undefined} Acks per changed service, if there is anything to
+   *   propagate.
+   */
   acks;
-  /** @type {object | undefined} The confirmed request. A repetition is equal to it, so it makes no second change. */
+  /** @type {object | undefined} The confirmed request, reused so that retries are idempotent. */
   #request;
 
   /**
@@ -43,18 +52,23 @@ export class Change {
   constructor(action, overrides = []) {
     this.action = action;
     this.overrides = overrides;
-    this.#settle('previewed', () => 'refused', () => this.#post({ dry_run: true }));
+    this.#settle(
+      'previewed',
+      () => 'rejected',
+      () => this.#post({ dry_run: true }),
+    );
   }
 
   /** @param {string} reason */
   async confirm(reason) {
     if (this.stage !== 'previewed' && this.stage !== 'unknown') return;
-    const isRepeated = this.stage === 'unknown';
+    const isRetry = this.stage === 'unknown';
     this.stage = 'sending';
     redraw();
     /** @param {ApiError} error */
-    const failedStage = ({ code }) => (isRepeated || (this.#request && !REFUSALS.has(code)) ? 'unknown' : 'refused');
-    await this.#settle('made', failedStage, async () => {
+    const failedStage = ({ code }) =>
+      isRetry || (this.#request && !REJECTION_CODES.has(code)) ? 'unknown' : 'rejected';
+    await this.#settle('applied', failedStage, async () => {
       this.#request ??= await this.#guardedRequest(reason);
       const result = await this.#post(this.#request);
       this.acks = acksOf(this.action.service, result);
@@ -65,14 +79,17 @@ export class Change {
   /** @param {string} reason */
   async #guardedRequest(reason) {
     const { guard } = this.action;
-    if (guard === 'dry_run' && newWeights(await this.#post({ dry_run: true })) !== newWeights(this.result)) {
+    if (
+      guard === 'dry_run' &&
+      newWeights(await this.#post({ dry_run: true })) !== newWeights(this.result)
+    ) {
       throw new ApiError(ROUTE_CHANGED);
     }
     const random = crypto.getRandomValues(new Uint8Array(16));
     return {
       reason,
       request_id: Array.from(random, (byte) => byte.toString(16).padStart(2, '0')).join(''),
-      // A dry run returns the revision of the route that it started from.
+      // A dry run returns the route revision it was based on.
       expected_route_revision: guard === 'revision' ? this.result?.revision : undefined,
     };
   }
@@ -88,7 +105,7 @@ export class Change {
   }
 
   /**
-   * @param {Change['stage']} stage The stage after a success.
+   * @param {Change['stage']} stage The stage to enter on success.
    * @param {(error: ApiError) => Change['stage']} failedStage
    * @param {() => Promise<Result>} request
    */
@@ -116,7 +133,10 @@ function newWeights(result) {
  * @returns {Polled<AcksResponse[]> | undefined}
  */
 function acksOf(service, { changes, revision }) {
-  const changed = changes?.length || revision === undefined ? (changes ?? []) : [{ service, revision }];
-  const paths = new Set(changed.map((change) => `${servicePath(change.service)}/acks?revision=${change.revision}`));
+  const changed =
+    changes?.length || revision === undefined ? (changes ?? []) : [{ service, revision }];
+  const paths = new Set(
+    changed.map((change) => `${servicePath(change.service)}/acks?revision=${change.revision}`),
+  );
   return paths.size > 0 ? new Polled(300, () => Promise.all([...paths].map(get))) : undefined;
 }

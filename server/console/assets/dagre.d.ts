@@ -1,4 +1,4 @@
-// The part of dagre that the map uses. The server has the library itself from server/third_party/dagre.
+// Types for the subset of dagre that the map uses. The library is in server/third_party/dagre.
 
 export class Graph {
   setGraph(options: object): Graph;

@@ -1,5 +1,5 @@
-// Describes elements as plain objects, and changes the document to match them.
-// Existing nodes are kept, so that an update does not disturb focus, selection, scrolling or input.
+// A minimal virtual DOM. Nodes are reused so that updates preserve focus, selection, scroll
+// position and input.
 
 /** @typedef {{tag: string, key: unknown, attributes: Record<string, any>, children: Child[]}} View */
 /** @typedef {View | string | number | false | null | undefined | Children} Child */
@@ -11,7 +11,7 @@ const SVG_TAGS = new Set(['svg', 'path', 'g']);
 const drawn = new WeakMap();
 
 /**
- * Describes an element. Strings become text nodes, never markup.
+ * Creates a virtual element. Strings become text nodes, never markup.
  * @param {string} selector The tag and its fixed classes, such as `p.note`.
  * @param {Record<string, any>} attributes `key` identifies it among its siblings. `style` is an object.
  * @param {...Child} children
@@ -24,7 +24,7 @@ export function h(selector, { key, ...attributes } = {}, ...children) {
 }
 
 /**
- * Makes `children` the content of `parent`.
+ * Updates the contents of `parent` to match `children`.
  * @param {Element} parent
  * @param {Child} children
  */
@@ -41,14 +41,14 @@ export function patch(parent, children) {
   for (const [key, view] of wanted) {
     const node = kept.get(key) ?? create(view);
     update(node, key, view);
-    // A node loses the focus when it is moved, so its siblings move instead.
+    // Moving a node blurs it, so move the focused node's siblings instead.
     if (node === next || node.contains(document.activeElement)) next = node.nextSibling;
     else parent.insertBefore(node, next);
   }
 }
 
 /**
- * Flattens the children. Those with equal keys are numbered.
+ * Flattens children into a map, numbering duplicate keys.
  * @param {Child} children
  */
 function byKey(children) {
@@ -71,7 +71,8 @@ function byKey(children) {
 /** @param {View | string} view */
 function create(view) {
   if (typeof view === 'string') return new Text(view);
-  if (SVG_TAGS.has(view.tag)) return document.createElementNS('http://www.w3.org/2000/svg', view.tag);
+  if (SVG_TAGS.has(view.tag))
+    return document.createElementNS('http://www.w3.org/2000/svg', view.tag);
   return document.createElement(view.tag);
 }
 
@@ -89,8 +90,9 @@ function update(node, key, view) {
     if (name === 'value') {
       if (node.value !== value) node.value = value;
     } else if (name === 'style') {
-      // The content security policy forbids the attribute, and allows the object model.
-      for (const property in { ...before.style, ...value }) node.style.setProperty(property, value?.[property] ?? '');
+      // The content security policy blocks `style` attributes but allows the CSSOM.
+      for (const property in { ...before.style, ...value })
+        node.style.setProperty(property, value?.[property] ?? '');
     } else if (name.startsWith('on')) {
       node[name] = value ?? null;
     } else if (value !== before[name]) {
@@ -102,7 +104,7 @@ function update(node, key, view) {
 }
 
 /**
- * Replaces only the part that differs, so that a selection in the rest stays.
+ * Replaces only the changed range, preserving any selection outside it.
  * @param {Text} node
  * @param {string} text
  */

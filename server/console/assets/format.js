@@ -1,11 +1,11 @@
-// Formats numbers, times and sentences. It does not use Intl, whose start would delay the first drawing.
+// Formatting helpers. These avoid Intl, whose initialization would delay the first render.
 
 /** @import { Route } from 'trimtab-api' */
 
-/** Stands for a value that is not known. */
-export const NOTHING = '–';
-/** All calls, in basis points. */
-export const WHOLE = 10_000;
+/** Placeholder for a missing value. */
+export const NO_VALUE = '–';
+/** 100% of traffic, in basis points. */
+export const TOTAL_WEIGHT = 10_000;
 
 /** @param {number} number */
 export const count = (number) => String(Math.round(number)).replace(/\B(?=(\d{3})+$)/g, ',');
@@ -20,11 +20,11 @@ export const share = (basisPoints) => `${basisPoints / 100}%`;
 const decimal = (number) => (number >= 10 ? count(number) : String(Number(number.toPrecision(2))));
 
 /**
- * A small part is never rounded to 0%.
+ * Formats a percentage without ever rounding a nonzero value to 0%.
  * @param {number | null} fraction
  */
 export function percent(fraction) {
-  if (fraction === null) return NOTHING;
+  if (fraction === null) return NO_VALUE;
   if (fraction > 0 && fraction < 0.0001) return '<0.01%';
   return `${Number((fraction * 100).toFixed(fraction < 0.1 ? 2 : 1))}%`;
 }
@@ -36,11 +36,12 @@ export const ratio = (part, whole) => (whole > 0 ? part / whole : null);
 export const perSecond = (requests) => `${decimal(requests)}/s`;
 
 /** @type {(requests: number, windowMs: number | null) => string} */
-export const rate = (requests, windowMs) => (requests && windowMs ? perSecond((requests * 1000) / windowMs) : NOTHING);
+export const rate = (requests, windowMs) =>
+  requests && windowMs ? perSecond((requests * 1000) / windowMs) : NO_VALUE;
 
 /** @param {number | null} ms */
 export function latency(ms) {
-  if (ms === null) return NOTHING;
+  if (ms === null) return NO_VALUE;
   return ms < 1000 ? `${decimal(ms)} ms` : `${decimal(ms / 1000)} s`;
 }
 
@@ -53,10 +54,10 @@ export function duration(ms) {
   return `${count(Math.floor(seconds / 86_400))} days`;
 }
 
-/** @param {number} ms Since 1970. The result is in the time zone of the browser. */
+/** @param {number} ms Unix time, to be formatted in the browser's time zone. */
 export const timeOfDay = (ms) => new Date(ms).toTimeString().slice(0, 8);
 
-/** @param {number} ms Since 1970. */
+/** @param {number} ms Unix time. */
 export const date = (ms) => new Date(ms).toDateString().slice(4);
 
 /** @param {number} size */
@@ -72,20 +73,20 @@ export function weights(route) {
   return parts.join(', ');
 }
 
-/** @param {string} name A value of an enum, such as `rolled_back`. */
+/** @param {string} name An enum value, such as `rolled_back`. */
 export const label = (name) => name.charAt(0).toUpperCase() + name.slice(1).replace(/[_-]/g, ' ');
 
-/** @param {string} text A message of the server. Its first letter stays, because it can be part of a name. */
+/** @param {string} text A server message. Not capitalized, since it may start with a name. */
 export const sentence = (text) => (text === '' || /[.?!:]$/.test(text) ? text : `${text}.`);
 
 /** @param {{actor: string, identity: string | null}} change */
 export function author({ actor, identity }) {
-  const proven = identity?.replace('spiffe://trimtab/', '');
-  return proven && actor ? `${proven} (${actor})` : proven || actor;
+  const verified = identity?.replace('spiffe://trimtab/', '');
+  return verified && actor ? `${verified} (${actor})` : verified || actor;
 }
 
 /**
- * A rule in words, such as "header x-tester is alice → v42".
+ * Describes a rule, for example "header x-tester is alice → v42".
  * @param {import('trimtab-api').Rule} rule
  */
 export function ruleText({ condition, group, fallback }) {
@@ -95,7 +96,7 @@ export function ruleText({ condition, group, fallback }) {
   const subject = named
     ? `${condition?.header ? 'header' : 'cookie'} ${named.name} ${test}`
     : `path starts with ${condition?.path_prefix}`;
-  return `${subject} → ${group}${fallback ? ', or the weights if it has no ready instance' : ''}`;
+  return `${subject} → ${group}${fallback ? ' (falls back to weighted routing if no instance is ready)' : ''}`;
 }
 
 /** @param {import('trimtab-api').Route | null} route */

@@ -1,45 +1,46 @@
-// Shows groups: the colour of each, its name, and the weights of a route.
+// Group colors, labels and weight bars.
 
 /** @import { Route } from 'trimtab-api' */
 import { h } from './dom.js';
 import { share } from './format.js';
 
-/** styles/base.css has this many colours. */
-const COLOURS = 6;
+/** Size of the palette in styles/base.css. */
+const COLORS = 6;
 
 /** @type {Map<string, Map<string, number>>} */
-const coloursByService = new Map();
+const colorsByService = new Map();
 
 /**
- * Gives the groups of a service their colours. These follow only from its description, so they are the same on each page.
+ * Assigns group colors deterministically so that they're consistent across pages.
  * @param {import('trimtab-api').DescribeResponse} status
  */
-export function assignColours({ service, groups }) {
-  coloursByService.delete(service);
-  // There may be more groups than colours. Those that are not in use get the remaining ones when a chart needs them.
-  for (const group of groups.filter(isInUse)) colour(service, group.name);
+export function assignColors({ service, groups }) {
+  colorsByService.delete(service);
+  // Groups can outnumber colors, so unused groups only get one when a chart needs it.
+  for (const group of groups.filter(isInUse)) color(service, group.name);
 }
 
 /** @param {import('trimtab-api').GroupStatus} group */
-export const isInUse = ({ instances, intended_basis_points: weight, requests }) => instances > 0 || weight > 0 || requests > 0;
+export const isInUse = ({ instances, intended_basis_points: weight, requests }) =>
+  instances > 0 || weight > 0 || requests > 0;
 
 /**
- * Returns the class that sets `--group`. The colour follows from the name, unless another group of the service has it.
+ * Returns the class that sets `--group`, hashing the name and skipping colors already taken.
  * @param {string} service
- * @param {string} group Empty: the calls that found no instance.
+ * @param {string} group Empty for requests that had no available instance.
  */
-export function colour(service, group) {
-  if (group === '') return 'colour-none';
-  const assigned = coloursByService.get(service) ?? new Map();
-  coloursByService.set(service, assigned);
+export function color(service, group) {
+  if (group === '') return 'color-none';
+  const assigned = colorsByService.get(service) ?? new Map();
+  colorsByService.set(service, assigned);
   if (!assigned.has(group)) {
-    // With a sum, consecutive releases get neighbours in the palette, which differ most.
-    let index = [...group].reduce((sum, letter) => sum + letter.charCodeAt(0), 0) % COLOURS;
-    const taken = new Set([...assigned.values()].slice(0, COLOURS - 1));
-    while (taken.has(index)) index = (index + 1) % COLOURS;
+    // Summing gives consecutive releases adjacent palette entries, which contrast the most.
+    let index = [...group].reduce((sum, letter) => sum + letter.charCodeAt(0), 0) % COLORS;
+    const taken = new Set([...assigned.values()].slice(0, COLORS - 1));
+    while (taken.has(index)) index = (index + 1) % COLORS;
     assigned.set(group, index);
   }
-  return `colour-${assigned.get(group)}`;
+  return `color-${assigned.get(group)}`;
 }
 
 /**
@@ -47,20 +48,39 @@ export function colour(service, group) {
  * @param {string} group
  */
 export function groupName(service, group) {
-  return h('span.group', { class: colour(service, group) }, group || 'no instance');
+  return h('span.group', { class: color(service, group) }, group || 'no instance');
 }
 
 /**
- * A bar of the weights, with their names and numbers.
+ * Renders a route's weights as a stacked bar with a legend.
  * @param {string} service
  * @param {Route | null} route
  */
 export function weightBar(service, route) {
   if (!route) return h('span.muted', {}, 'No route yet');
   const weights = Object.entries(route.weights);
-  return h('div.weights', {},
-    h('div.weights-bar', {}, weights.map(([group, weight]) =>
-      h('span', { key: group, class: colour(service, group), style: { 'flex-grow': weight } }))),
-    h('div.weights-names', {}, weights.map(([group, weight]) =>
-      h('span', { key: group }, groupName(service, group), ' ', h('span.muted', {}, share(weight))))));
+  return h(
+    'div.weights',
+    {},
+    h(
+      'div.weights-bar',
+      {},
+      weights.map(([group, weight]) =>
+        h('span', { key: group, class: color(service, group), style: { 'flex-grow': weight } }),
+      ),
+    ),
+    h(
+      'div.weights-names',
+      {},
+      weights.map(([group, weight]) =>
+        h(
+          'span',
+          { key: group },
+          groupName(service, group),
+          ' ',
+          h('span.muted', {}, share(weight)),
+        ),
+      ),
+    ),
+  );
 }

@@ -1,4 +1,4 @@
-// Data that no event stream has. It is requested again only while the page shows it.
+// Polling for data that isn't in an event stream. It stops when the data is no longer rendered.
 
 import { ApiError } from './api.js';
 import { redraw } from './redraw.js';
@@ -28,8 +28,8 @@ export class Polled {
   }
 
   /**
-   * Returns the last result, and starts a request if one is due. Each drawing of the page calls it.
-   * @param {unknown} [version] A request is due at once when this changes.
+   * Returns the latest result and starts a refresh if one is due. Call this on every render.
+   * @param {unknown} [version] Changing this triggers an immediate refresh.
    */
   poll(version) {
     if (!this.#isLoading && (performance.now() >= this.#dueAt || version !== this.#version)) {

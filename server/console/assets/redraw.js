@@ -1,6 +1,6 @@
-// Decides when the page is drawn: after a change of its data, and each second for ages.
+// Schedules rendering when data changes, and every second to update relative times.
 
-/** A pointer that is held longer does not click. */
+/** Longest time that a pointer press can suspend rendering. */
 const PRESS_MS = 1000;
 
 let draw = () => {};
@@ -17,13 +17,13 @@ export function startDrawing(drawPage) {
   draw();
 }
 
-/** Draws the page before the next frame. A hidden tab has no frames. */
+/** Schedules a render for the next animation frame. Hidden tabs don't render. */
 export function redraw() {
   if (isScheduled) return;
   isScheduled = true;
   requestAnimationFrame(() => {
     isScheduled = false;
-    // A button must not move between the press and the release of a click.
+    // Don't move a button in the middle of a click.
     if (performance.now() - pressedAt > PRESS_MS) draw();
   });
 }

@@ -1,15 +1,23 @@
-// Shows the state and the steps of a rollout. The overview, the page of a service and the dialog use them.
+// Rollout status and progress, shared by the overview, service page and dialog.
 
 /** @import { Rollout } from 'trimtab-api' */
 /** @import { Tone } from './parts.js' */
 import { h } from './dom.js';
-import { WHOLE, duration, label, share } from './format.js';
-import { colour } from './groups.js';
+import { duration, label, share, TOTAL_WEIGHT } from './format.js';
+import { color } from './groups.js';
 import { badge } from './parts.js';
 
 /** @type {Record<string, Tone>} */
-const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'bad', completed: 'good', rolled_back: 'bad',
-  passed: 'good', not_analyzed: 'warn' };
+const TONES = {
+  starting: 'info',
+  progressing: 'info',
+  paused: 'warn',
+  held: 'bad',
+  completed: 'good',
+  rolled_back: 'bad',
+  passed: 'good',
+  not_analyzed: 'warn',
+};
 
 /** @param {Rollout} rollout */
 export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
@@ -24,56 +32,71 @@ export const isBake = ({ plan }) => Boolean(plan?.is_bake);
 const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.signals ?? []);
 
 /** @param {Rollout} rollout */
-export const hasWorseSignal = (rollout) => signalsOf(rollout).some(({ verdict }) => verdict === 'fail');
+export const hasFailedSignal = (rollout) =>
+  signalsOf(rollout).some(({ verdict }) => verdict === 'fail');
 
 /**
- * Whether the canary is worse than its control. The signal `service` is about both releases together.
+ * Whether the canary is worse than its control. Ignores the `service` signal, which covers both.
  * @param {Rollout} rollout
  */
 export function isFailing(rollout) {
-  return isLive(rollout) && rollout.cause === 'analysis' && signalsOf(rollout).some(({ name, verdict, metrics }) =>
-    name !== 'service' && ['fail', 'inconclusive'].includes(verdict) && metrics.some(({ unit, exceeds_threshold }) => unit === 'ratio' && exceeds_threshold));
+  return (
+    isLive(rollout) &&
+    rollout.cause === 'analysis' &&
+    signalsOf(rollout).some(
+      ({ name, verdict, metrics }) =>
+        name !== 'service' &&
+        ['fail', 'inconclusive'].includes(verdict) &&
+        metrics.some(({ unit, exceeds_threshold }) => unit === 'ratio' && exceeds_threshold),
+    )
+  );
 }
 
 /**
  * @param {Rollout} rollout
- * @param {boolean} [isServiceFaulty] A release that has shipped is not green while its service fails.
+ * @param {boolean} [isServiceUnhealthy] Shows a completed rollout as a warning instead of green.
  */
-export function rolloutBadge(rollout, isServiceFaulty = false) {
+export function rolloutBadge(rollout, isServiceUnhealthy = false) {
   const { state } = rollout;
-  if (state === 'completed' && isServiceFaulty) return badge('warn', 'Completed, and has alarms');
+  if (state === 'completed' && isServiceUnhealthy) return badge('warn', 'Completed with alarms');
   if (state === 'held' && rollout.cause === 'service_worse') return badge('warn', 'Held');
-  if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary fails');
-  if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null) return badge('warn', 'Stepped back');
+  if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary failing');
+  if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null)
+    return badge('warn', 'Stepped back');
   if (state === 'progressing' && isBake(rollout)) return badge('info', 'Baking');
-  return badge(TONES[state] ?? 'plain', state === 'completed' ? 'Completed' : label(state));
+  return badge(TONES[state] ?? 'plain', label(state));
 }
 
 /** @param {Rollout} rollout */
-const shares = (rollout) => [...(rollout.plan?.steps_basis_points ?? []), ...(isBake(rollout) ? [] : [WHOLE])];
+const shares = (rollout) => [
+  ...(rollout.plan?.steps_basis_points ?? []),
+  ...(isBake(rollout) ? [] : [TOTAL_WEIGHT]),
+];
 
 /**
- * Such as "v42 at 25%, next 50% in 18 s".
+ * Summarizes progress, for example "v42 at 25%, next 50% in 18 s".
  * @param {Rollout} rollout
  */
 export function rolloutState(rollout) {
   const { state, step, targets } = rollout;
   const canaries = [...new Set(targets.map((target) => target.canary))].join(', ');
-  if (state === 'completed') return `${canaries} has all calls`;
-  if (state === 'starting') return `${canaries} waits for its first step`;
-  const at = step === null ? 'before its first step' : `at ${share(shares(rollout)[step] ?? WHOLE)}`;
+  if (state === 'completed') return `${canaries} receives 100% of traffic`;
+  if (state === 'starting') return `${canaries} waiting to start`;
+  const at =
+    step === null ? 'before its first step' : `at ${share(shares(rollout)[step] ?? TOTAL_WEIGHT)}`;
   if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
   const from = rollout.stepped_back_from_basis_points;
-  if (from !== null) return `${canaries} ${at}, after a step back from ${share(from)}`;
-  if (rollout.message) return `${canaries} waits ${at}`;
+  if (from !== null) return `${canaries} ${at}, stepped back from ${share(from)}`;
+  if (rollout.message) return `${canaries} waiting ${at}`;
   const left = (rollout.step_time_ms ?? 0) - (rollout.step_elapsed_ms ?? 0);
-  if (isBake(rollout)) return `${canaries} bakes ${at}${left > 0 ? ` for ${duration(left)} more` : ''}`;
-  const next = share(shares(rollout)[(step ?? -1) + 1] ?? WHOLE);
+  if (isBake(rollout))
+    return `${canaries} baking ${at}${left > 0 ? `, ${duration(left)} remaining` : ''}`;
+  const next = share(shares(rollout)[(step ?? -1) + 1] ?? TOTAL_WEIGHT);
   return `${canaries} ${at}, next ${next}${left > 0 ? ` in ${duration(left)}` : ''}`;
 }
 
 /**
- * One bar for each step. That of the current step fills with its time.
+ * Renders one bar per step, filling the current one as time elapses.
  * @param {Rollout} rollout
  */
 export function steps(rollout) {
@@ -82,10 +105,16 @@ export function steps(rollout) {
   const elapsed = Math.min(1, (rollout.step_elapsed_ms ?? 0) / (rollout.step_time_ms || 1));
   const [{ service, canary }] = rollout.targets;
   const hasStopped = !isLive(rollout) && !['completed', 'passed'].includes(rollout.state);
-  return h('ol.steps', { 'aria-label': 'Steps', class: hasStopped ? 'colour-none' : colour(service, canary) },
+  return h(
+    'ol.steps',
+    { 'aria-label': 'Steps', class: hasStopped ? 'color-none' : color(service, canary) },
     all.map((basisPoints, index) => {
       const filled = index === current ? elapsed : Number(index < current);
-      return h('li', { 'aria-current': index === current && 'step', style: { '--filled': `${filled * 100}%` } },
-        share(basisPoints));
-    }));
+      return h(
+        'li',
+        { 'aria-current': index === current && 'step', style: { '--filled': `${filled * 100}%` } },
+        share(basisPoints),
+      );
+    }),
+  );
 }

@@ -1,4 +1,4 @@
-// The rights of this client, and the clock of the replica.
+// The user's permissions and the replica's clock.
 
 /** @import { Session } from 'trimtab-api' */
 import { get } from './api.js';
@@ -9,12 +9,12 @@ let clockOffsetMs = 0;
 /** @type {Polled<Session>} */
 export const session = new Polled(15_000, async () => {
   /** @type {Session} */
-  const answer = await get('/session');
-  if (answer.at) clockOffsetMs = Date.parse(answer.at) - Date.now();
-  return answer;
+  const response = await get('/session');
+  if (response.at) clockOffsetMs = Date.parse(response.at) - Date.now();
+  return response;
 });
 
-/** The time of the replica in milliseconds. Ages use it, because the clock of a laptop can be wrong. */
+/** The replica's time in milliseconds, used for ages because the local clock may be skewed. */
 export function now() {
   return Date.now() + clockOffsetMs;
 }

@@ -1,8 +1,8 @@
-// The order of a table. It is in the URL: `?sort=Requests`, or `?sort=-Requests` for the descending order.
+// Table sort order, stored in the URL as `?sort=Requests`, or `?sort=-Requests` for descending.
 
 import { parameter, setParameters } from './address.js';
 
-/** Puts web-2 before web-10. */
+/** Natural ordering: web-2 sorts before web-10. */
 export const byName = new Intl.Collator('en', { numeric: true }).compare;
 
 /**
@@ -14,11 +14,13 @@ export const byName = new Intl.Collator('en', { numeric: true }).compare;
 /** @param {string[]} headings */
 export function chosenOrder(headings) {
   const heading = parameter('sort').replace(/^-/, '');
-  return headings.includes(heading) ? { heading, descending: heading !== parameter('sort') } : undefined;
+  return headings.includes(heading)
+    ? { heading, descending: heading !== parameter('sort') }
+    : undefined;
 }
 
 /**
- * Numbers begin with the highest. The third click restores the default order.
+ * Cycles through both directions and the default order. Numeric columns start descending.
  * @type {(heading: string, isNumber: boolean) => void}
  */
 export function nextOrder(heading, isNumber) {
@@ -27,9 +29,9 @@ export function nextOrder(heading, isNumber) {
 }
 
 /**
- * Sorts a list that the page has completely.
+ * Creates a client-side sorter for a fully loaded list.
  * @template T
- * @param {Record<string, (item: T) => string | number>} values The value of an item in each column.
+ * @param {Record<string, (item: T) => string | number>} values Sort key for each column.
  */
 export function sortingBy(values) {
   const headings = Object.keys(values);
@@ -37,7 +39,9 @@ export function sortingBy(values) {
     const order = chosenOrder(headings);
     if (!order) return items;
     return [...items].sort((first, second) => {
-      const [a, b] = (order.descending ? [second, first] : [first, second]).map(values[order.heading]);
+      const [a, b] = (order.descending ? [second, first] : [first, second]).map(
+        values[order.heading],
+      );
       return typeof a === 'number' ? a - Number(b) : byName(a, String(b));
     });
   };

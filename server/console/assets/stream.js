@@ -1,20 +1,20 @@
-// Follows one stream of server-sent events, and knows whether its data is old.
-// It uses fetch, because EventSource hides the error of a refused stream and does not retry it.
+// Subscribes to server-sent events and tracks whether the data is stale.
+// Uses fetch because EventSource neither exposes nor retries error responses.
 
 import { ApiError, send } from './api.js';
 import { redraw } from './redraw.js';
 
-/** Heartbeats come every 2 s. The page is drawn each second, so it shows a silence within 5 s. */
-const SILENCE_MS = 3500;
-/** Heartbeats alone do not make data current. */
+/** Heartbeats arrive every 2 s and the page renders every second, so a stall shows within 5 s. */
+const HEARTBEAT_TIMEOUT_MS = 3500;
+/** Data goes stale after this long without a status event, even if heartbeats continue. */
 const STATUS_MS = 10_000;
-/** A stream that has just opened or failed gets this time before its data counts as old. */
+/** Grace period after connecting or failing before data is considered stale. */
 const GRACE_MS = 1500;
-const REOPEN_SILENT_MS = 7000;
-/** The proxy gives a new stream to another replica, which may have a leader. */
+const REOPEN_IDLE_MS = 7000;
+/** Reconnecting lets the proxy pick another replica, which may have a leader. */
 const REOPEN_STALE_MS = 4000;
 const RETRY_MS = 1000;
-/** A browser has six connections to a host, for all windows together. Changes must find a free one. */
+/** Browsers allow six connections per host across all windows. Leave some free for writes. */
 const STREAMS_MAX = 3;
 const POLL_MS = 1000;
 
@@ -22,12 +22,12 @@ const POLL_MS = 1000;
 export class Stream {
   /** @type {T | undefined} The last status. */
   value;
-  /** @type {ApiError | undefined} The failure since the last status. */
+  /** @type {ApiError | undefined} The latest error, cleared by the next status event. */
   error;
   #query = '';
   #connection = new AbortController();
   #startedAt = 0;
-  #heardAt = -Infinity;
+  #lastEventAt = -Infinity;
   #statusAt = -Infinity;
 
   /** @param {Record<string, string>} query */
@@ -37,7 +37,7 @@ export class Stream {
   }
 
   /**
-   * Changes the query. `value` stays until the new stream has a status.
+   * Reconnects with a new query, keeping `value` until the first status arrives.
    * @param {Record<string, string>} query
    */
   follow(query) {
@@ -50,13 +50,15 @@ export class Stream {
     return performance.now() - this.#statusAt;
   }
 
-  /** @returns {'connecting' | 'live' | 'old'} */
+  /** @returns {'connecting' | 'live' | 'stale'} */
   get state() {
     const now = performance.now();
-    const isAnswered = this.error?.code === 'not_found' || this.age < (this.error ? GRACE_MS : STATUS_MS);
-    if (isAnswered && now - this.#heardAt < SILENCE_MS) return this.value?.possibly_stale ? 'old' : 'live';
-    const timeLimit = this.value ? GRACE_MS : STATUS_MS;
-    return !this.error && now - this.#startedAt < timeLimit ? 'connecting' : 'old';
+    const hasResponse =
+      this.error?.code === 'not_found' || this.age < (this.error ? GRACE_MS : STATUS_MS);
+    if (hasResponse && now - this.#lastEventAt < HEARTBEAT_TIMEOUT_MS)
+      return this.value?.possibly_stale ? 'stale' : 'live';
+    const timeout = this.value ? GRACE_MS : STATUS_MS;
+    return !this.error && now - this.#startedAt < timeout ? 'connecting' : 'stale';
   }
 
   async #start() {
@@ -78,17 +80,19 @@ export class Stream {
   }
 
   /**
-   * Reads one response. Returns if a new one should be requested, and throws if the stream fails.
+   * Consumes one response. Returns when it's time to reconnect, and throws on failure.
    * @param {AbortSignal} stopped
    */
   async #read(stopped) {
     const request = new AbortController();
     const openedAt = performance.now();
-    const watch = () => setTimeout(() => request.abort(), REOPEN_SILENT_MS);
+    const watch = () => setTimeout(() => request.abort(), REOPEN_IDLE_MS);
     let watchdog = watch();
     try {
       const mayStayOpen = await takeSlot(request.signal);
-      const response = await send(`/events?${this.#query}`, { signal: AbortSignal.any([stopped, request.signal]) });
+      const response = await send(`/events?${this.#query}`, {
+        signal: AbortSignal.any([stopped, request.signal]),
+      });
       for await (const { name, data } of events(response)) {
         if (stopped.aborted) return;
         clearTimeout(watchdog);
@@ -101,7 +105,7 @@ export class Stream {
         const isStale = this.error ? this.error.code !== 'not_found' : this.value?.possibly_stale;
         if (isStale && performance.now() - openedAt > REOPEN_STALE_MS) return;
       }
-      throw new ApiError({ code: 'no_answer', message: 'the connection was closed' });
+      throw new ApiError({ code: 'no_response', message: 'Connection closed' });
     } finally {
       clearTimeout(watchdog);
       request.abort();
@@ -113,11 +117,11 @@ export class Stream {
    * @param {string} data
    */
   #receive(name, data) {
-    this.#heardAt = performance.now();
+    this.#lastEventAt = performance.now();
     if (name === 'status') {
       this.value = JSON.parse(data);
       this.error = undefined;
-      this.#statusAt = this.#heardAt;
+      this.#statusAt = this.#lastEventAt;
     } else if (name === 'problem') {
       this.error = new ApiError(JSON.parse(data).error);
       if (this.error.code === 'not_found') this.value = undefined;
@@ -127,17 +131,20 @@ export class Stream {
 }
 
 /**
- * Returns whether this window may keep a stream open. Pages without HTTPS have no locks, except on loopback.
+ * Tries to reserve a slot for a long-lived stream. Always fails outside secure contexts, where Web
+ * Locks are unavailable.
  * @param {AbortSignal} released
  */
 async function takeSlot(released) {
   const held = new Promise((resolve) => released.addEventListener('abort', resolve));
   for (let slot = 0; navigator.locks && slot < STREAMS_MAX; slot++) {
     const lock = await new Promise((resolve) => {
-      navigator.locks.request(`trimtab-stream-${slot}`, { ifAvailable: true }, (granted) => {
-        resolve(granted);
-        return granted && held;
-      }).catch(() => resolve(null));
+      navigator.locks
+        .request(`trimtab-stream-${slot}`, { ifAvailable: true }, (granted) => {
+          resolve(granted);
+          return granted && held;
+        })
+        .catch(() => resolve(null));
     });
     if (lock) return true;
   }
@@ -146,7 +153,9 @@ async function takeSlot(released) {
 
 /** @param {Response} response */
 async function* events(response) {
-  const reader = /** @type {ReadableStream} */ (response.body).pipeThrough(new TextDecoderStream()).getReader();
+  const reader = /** @type {ReadableStream} */ (response.body)
+    .pipeThrough(new TextDecoderStream())
+    .getReader();
   let rest = '';
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
     const blocks = (rest + chunk.value).split('\n\n');
@@ -154,7 +163,8 @@ async function* events(response) {
     for (const block of blocks) {
       const lines = block.split('\n');
       /** @param {string} prefix */
-      const field = (prefix) => lines.flatMap((line) => (line.startsWith(prefix) ? line.slice(prefix.length) : []));
+      const field = (prefix) =>
+        lines.flatMap((line) => (line.startsWith(prefix) ? line.slice(prefix.length) : []));
       yield { name: field('event:').join('').trim(), data: field('data:').join('\n') };
     }
   }

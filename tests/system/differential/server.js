@@ -1,24 +1,24 @@
 // An HTTP/1.1 server that responds with its address. usage: node server.js HOST:PORT
 
-const http = require("node:http");
+const http = require('node:http');
 
 const address = process.argv[2];
-const [host, port] = address.split(":");
+const [host, port] = address.split(':');
 
 function respond(request, response) {
   switch (request.url) {
-    case "/crash":
+    case '/crash':
       process.exit(1);
       break;
-    case "/hang":
+    case '/hang':
       break;
-    case "/missing":
+    case '/missing':
       response.writeHead(404).end();
       break;
-    case "/slow":
+    case '/slow':
       setTimeout(() => response.end(address), 50);
       break;
-    case "/headers":
+    case '/headers':
       response.end(JSON.stringify(request.headers));
       break;
     default:
@@ -27,7 +27,7 @@ function respond(request, response) {
 }
 
 const server = http.createServer((request, response) => {
-  request.resume().on("end", () => respond(request, response));
+  request.resume().on('end', () => respond(request, response));
 });
 // An idle timeout would race with requests in any client, and make the tests flaky.
 server.keepAliveTimeout = 0;

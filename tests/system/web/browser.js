@@ -1,4 +1,4 @@
-// Drives the `chromium` of PATH.
+// Playwright helpers that use the `chromium` on PATH.
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
@@ -9,12 +9,14 @@ export const WIDE = { width: 1280, height: 900 };
 export const NARROW = { width: 390, height: 844 };
 
 export function launchBrowser() {
-  const executablePath = execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim();
+  const executablePath = execFileSync('sh', ['-c', 'command -v chromium'], {
+    encoding: 'utf8',
+  }).trim();
   const { chromium } = requirePackage('playwright-core');
   return chromium.launch({ executablePath, args: ['--no-proxy-server', '--disable-gpu'] });
 }
 
-/** Opens a page in a profile of its own. The test fails if the page throws an exception. */
+/** Opens a page in an isolated context. Uncaught page exceptions fail the test. */
 export async function openPage(test, browser, url, options = {}) {
   const context = await browser.newContext({ viewport: WIDE, ...options });
   context.setDefaultTimeout(WAIT_TIMEOUT_MS);

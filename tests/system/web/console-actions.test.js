@@ -1,4 +1,4 @@
-// Makes changes in the console, and checks them with the command line.
+// Applies changes through the console and verifies them with the CLI.
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
@@ -14,31 +14,35 @@ before(async () => {
 });
 after(() => Promise.all([browser?.close(), registry?.stop()]));
 
-const open = (t, path, { origin, token } = proxy) => openPage(t, browser, `${origin}${path}?token=${token}`);
+const open = (t, path, { origin, token } = proxy) =>
+  openPage(t, browser, `${origin}${path}?token=${token}`);
 const weights = async (service) => (await registry.cli('status', service)).route.weights;
 const button = (scope, name) => scope.getByRole('button', { name, exact: true });
 
-/** Registers v1, which gets all calls, and v2. */
+/** Registers v1, which receives all traffic, and v2. */
 async function twoReleases(service, ...faults) {
   await registry.servers(service, 'v1', 2);
   await registry.servers(service, 'v2', 2, ...faults);
 }
 
-/** Confirms the open dialog, and closes it when the change is made. */
+/** Confirms the open dialog and closes it once the change is applied. */
 async function confirm(page, name) {
   const dialog = page.getByRole('dialog');
   await button(dialog, name).click();
-  await dialog.getByText('The change is made.').waitFor();
+  await dialog.getByText('Change applied.').waitFor();
   await button(dialog, 'Close').click();
 }
 
-test('a failing release is rolled back from the overview, by keyboard alone', async (t) => {
+test('a failing release can be rolled back from the overview using only the keyboard', async (t) => {
   await twoReleases('pay', '--fail', '50%');
   await registry.cli('canary', 'pay', 'v2', '--share', '50%');
   const caller = await registry.caller('pay');
   t.after(() => caller.kill());
   const page = await open(t, '/');
-  await page.getByRole('article', { name: 'pay' }).getByText(/^v2 fails [\d.]+% of its/).waitFor();
+  await page
+    .getByRole('article', { name: 'pay' })
+    .getByText(/^v2 fails [\d.]+% of its/)
+    .waitFor();
   await until('the focus on the button', async () => {
     await page.keyboard.press('Tab');
     return (await page.evaluate(() => document.activeElement.textContent)) === 'Roll back v2';
@@ -51,13 +55,18 @@ test('a failing release is rolled back from the overview, by keyboard alone', as
   const reason = `it's $HOME; "bad"`;
   await page.keyboard.type(reason);
   const line = await dialog.locator('code', { hasText: 'bad' }).textContent();
-  const words = execFileSync('sh', ['-c', `printf '%s\\n' ${line}`], { encoding: 'utf8' }).trimEnd().split('\n');
+  const words = execFileSync('sh', ['-c', `printf '%s\\n' ${line}`], { encoding: 'utf8' })
+    .trimEnd()
+    .split('\n');
   assert.deepEqual(words, ['trimtab', 'rollback', 'pay', 'v2', '--reason', reason]);
 
   await page.keyboard.press('Enter');
   await dialog.getByText('In effect on 1 of 1 caller.').waitFor();
   const [change] = await registry.cli('history', 'pay');
-  assert.deepEqual([change.kind, change.reason, change.after.weights], ['rollback', reason, { v1: 10_000 }]);
+  assert.deepEqual(
+    [change.kind, change.reason, change.after.weights],
+    ['rollback', reason, { v1: 10_000 }],
+  );
   assert.match(change.identity, /operator\/ann$/);
   await page.keyboard.press('Escape');
   await dialog.waitFor({ state: 'hidden' });
@@ -65,7 +74,17 @@ test('a failing release is rolled back from the overview, by keyboard alone', as
 
 test('a rollout is paused, resumed, promoted and aborted', async (t) => {
   await twoReleases('search');
-  await registry.cli('rollout', 'start', 'search', 'v2', '--steps', '5%,25%,50%', '--step-time', '1h', '--no-wait');
+  await registry.cli(
+    'rollout',
+    'start',
+    'search',
+    'v2',
+    '--steps',
+    '5%,25%,50%',
+    '--step-time',
+    '1h',
+    '--no-wait',
+  );
   const page = await open(t, '/services/search');
   const card = page.getByRole('region', { name: 'Rollout' });
   for (const [name, shown, state, share] of [
@@ -81,58 +100,61 @@ test('a rollout is paused, resumed, promoted and aborted', async (t) => {
     assert.deepEqual([rollout.state, route.weights.v2], [state, share]);
   }
 
-  await t.test('the group then gets calls only after an explicit --retry', async () => {
-    await button(page.getByRole('listitem', { name: 'v2' }), 'Set share').click();
+  await t.test('a rolled-back group needs an explicit --retry to receive traffic', async () => {
+    await button(page.getByRole('listitem', { name: 'v2' }), 'Set weight').click();
     const dialog = page.getByRole('dialog');
     await dialog.getByText('was taken back by a rollback').waitFor();
-    assert.ok(await button(dialog, 'Set share').isDisabled());
+    assert.ok(await button(dialog, 'Set weight').isDisabled());
     await button(dialog, 'Preview with --retry').click();
-    await confirm(page, 'Set share');
+    await confirm(page, 'Set weight');
     assert.deepEqual(await weights('search'), { v1: 9900, v2: 100 });
   });
 });
 
-test('the result of a change is that of its preview, and no more is claimed than is known', async (t) => {
+test('changes match their previews and report their outcome accurately', async (t) => {
   await twoReleases('cart');
   const page = await open(t, '/services/cart');
   const dialog = page.getByRole('dialog');
   const preview = async (share) => {
-    await button(page.getByRole('listitem', { name: 'v2' }), 'Set share').click();
-    await dialog.getByLabel('Share in percent').fill(share);
+    await button(page.getByRole('listitem', { name: 'v2' }), 'Set weight').click();
+    await dialog.getByLabel('Weight (%)').fill(share);
     await dialog.getByText(new RegExp(`After.*v2 ${share}%`)).waitFor();
   };
 
-  await t.test('a change after the preview refuses the confirmation', async () => {
+  await t.test('confirmation is rejected if the route changed since the preview', async () => {
     await preview('12.5');
     await registry.cli('canary', 'cart', 'v2', '--share', '3%');
-    await button(dialog, 'Set share').click();
-    await dialog.getByText('Nothing was changed.').waitFor();
+    await button(dialog, 'Set weight').click();
+    await dialog.getByText('No changes were made.').waitFor();
     assert.equal((await weights('cart')).v2, 300);
-    await button(dialog, 'Preview again').click();
-    await confirm(page, 'Set share');
+    await button(dialog, 'Refresh preview').click();
+    await confirm(page, 'Set weight');
     assert.equal((await weights('cart')).v2, 1250);
   });
 
-  await t.test('a lost response is an unknown outcome, and the repetition makes no second change', async () => {
-    await preview('20');
-    const loseResponse = async (route) => {
-      await route.fetch();
-      await route.abort();
-    };
-    await page.route('**/canary', loseResponse, { times: 1 });
-    await button(dialog, 'Set share').click();
-    await dialog.getByText('It is not known whether the change was made.').waitFor();
-    const history = await registry.cli('history', 'cart');
-    assert.equal(history[0].after.weights.v2, 2000);
-    await confirm(page, 'Send again');
-    assert.deepEqual(await registry.cli('history', 'cart'), history);
-  });
+  await t.test(
+    'a lost response reports an unknown outcome, and retrying is idempotent',
+    async () => {
+      await preview('20');
+      const loseResponse = async (route) => {
+        await route.fetch();
+        await route.abort();
+      };
+      await page.route('**/canary', loseResponse, { times: 1 });
+      await button(dialog, 'Set weight').click();
+      await dialog.getByText('Unable to confirm whether the change was applied.').waitFor();
+      const history = await registry.cli('history', 'cart');
+      assert.equal(history[0].after.weights.v2, 2000);
+      await confirm(page, 'Retry');
+      assert.deepEqual(await registry.cli('history', 'cart'), history);
+    },
+  );
 
   await t.test('success is not claimed while a caller hangs', async () => {
     await preview('30');
     const caller = await registry.caller('cart', '--name', 'web-3', '--rate', '5');
     caller.child.kill('SIGSTOP');
-    await button(dialog, 'Set share').click();
+    await button(dialog, 'Set weight').click();
     await dialog.getByText('Waiting for callers.').waitFor();
     assert.doesNotMatch(await dialog.textContent(), /In effect/);
     caller.child.kill('SIGCONT');
@@ -142,7 +164,10 @@ test('the result of a change is that of its preview, and no more is claimed than
   });
 
   await t.test('an instance is drained and undrained', async () => {
-    for (const [name, status] of [['Drain', 'draining'], ['Undrain', 'ready']]) {
+    for (const [name, status] of [
+      ['Drain', 'draining'],
+      ['Undrain', 'ready'],
+    ]) {
       await button(page.getByRole('row', { name: /^v1-2/ }), name).click();
       await confirm(page, name);
       const { instances } = await registry.cli('status', 'cart');
@@ -158,14 +183,17 @@ test('lowering a share sends a shift that keeps the proportions of the other gro
   const page = await open(t, '/services/stock');
   const dialog = page.getByRole('dialog');
 
-  await button(page.getByRole('listitem', { name: 'v3' }), 'Set share').click();
-  await dialog.getByLabel('Share in percent').fill('10');
+  await button(page.getByRole('listitem', { name: 'v3' }), 'Set weight').click();
+  await dialog.getByLabel('Weight (%)').fill('10');
   await dialog.getByText(/After.*v3 10%/).waitFor();
   await dialog.locator('code', { hasText: 'trimtab shift stock' }).waitFor();
-  await confirm(page, 'Set share');
+  await confirm(page, 'Set weight');
 
   const [change] = await registry.cli('history', 'stock');
-  assert.deepEqual([change.kind, change.after.weights], ['shift', { v1: 6000, v2: 3000, v3: 1000 }]);
+  assert.deepEqual(
+    [change.kind, change.after.weights],
+    ['shift', { v1: 6000, v2: 3000, v3: 1000 }],
+  );
 });
 
 test('a reader sees commands instead of buttons', async (t) => {
@@ -174,7 +202,7 @@ test('a reader sees commands instead of buttons', async (t) => {
   const page = await open(t, '/services/mail', reader);
   await live(page);
   await page.getByText('trimtab instance drain mail v1-1').waitFor();
-  await page.getByText('reader/ann · Read only').waitFor();
+  await page.getByText('reader/ann · Read-only').waitFor();
   assert.equal(await button(page, 'Drain').count(), 0);
 });
 
@@ -187,9 +215,13 @@ test('a deployer sees buttons only for its services', async (t) => {
   assert.equal(await button(other, 'Drain').count(), 0);
 });
 
-test('a rule that is set by HTTP is shown, and a rollback of its group removes it', async (t) => {
+test('a rule set over HTTP is displayed, then removed when its group is rolled back', async (t) => {
   await twoReleases('search');
-  const rule = { condition: { header: { name: 'x-tester', value: { exact: 'alice' } } }, group: 'v2', fallback: false };
+  const rule = {
+    condition: { header: { name: 'x-tester', value: { exact: 'alice' } } },
+    group: 'v2',
+    fallback: false,
+  };
   const response = await fetch(`${proxy.origin}/api/v1/services/search/rules`, {
     method: 'POST',
     headers: { authorization: `Bearer ${proxy.token}`, 'content-type': 'application/json' },
@@ -202,12 +234,15 @@ test('a rule that is set by HTTP is shown, and a rollback of its group removes i
   const page = await open(t, '/services/search');
   await page.getByText('header x-tester is alice → v2').waitFor();
   await button(page, 'Roll back').click();
-  await page.getByRole('dialog').getByText(/Rules after\s*No rules/).waitFor();
+  await page
+    .getByRole('dialog')
+    .getByText(/Rules after\s*No rules/)
+    .waitFor();
   await confirm(page, 'Roll back');
   assert.deepEqual(await rules(), []);
 });
 
-test('with six open windows, a service is found by an address, and its rollout is started and retried', async (t) => {
+test('address search and rollout actions work with six windows open', async (t) => {
   await twoReleases('mail');
   const [{ address }] = (await registry.cli('resolve', 'mail')).instances;
   let page = await open(t, '/cluster');
@@ -217,7 +252,11 @@ test('with six open windows, a service is found by an address, and its rollout i
     await page.getByText('1 service found').waitFor();
   }
   await page.getByRole('link', { name: 'mail' }).click();
-  for (const [name, share] of [['Start rollout', 100], ['Roll back v2', undefined], ['Retry rollout', 100]]) {
+  for (const [name, share] of [
+    ['Start rollout', 100],
+    ['Roll back v2', undefined],
+    ['Retry rollout', 100],
+  ]) {
     await button(page, name).click();
     await confirm(page, name);
     assert.equal((await weights('mail')).v2, share);

@@ -1,27 +1,40 @@
-// Checks what the pages show: hostile text, charts, accessibility, narrow screens, and many services.
+// Tests rendering: untrusted text, charts, accessibility, narrow screens and large registries.
 
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
-import { NARROW, WIDE, launchBrowser, live, openPage } from './browser.js';
+import { launchBrowser, live, NARROW, openPage, WIDE } from './browser.js';
 import { registerServices } from './many-services.js';
 import { requirePackage } from './packages.js';
 import { Registry, until } from './processes.js';
 
-/** Without spaces, because the registry replaces those in names. */
+/** Contains no spaces, because the registry replaces them in names. */
 const HTML = '<img/src="x"/onerror=alert(1)>';
 const LONG_NAME = 'a-service-with-the-longest-name-that-the-registry-accepts-at-63';
 
 let registry, browser, origin, caller;
 
-// `pay` has an alarm and calls, and the other service has a rollout.
+// `pay` has traffic and an alarm. The other service has a rollout.
 before(async () => {
   [registry, browser] = await Promise.all([Registry.start(), launchBrowser()]);
   origin = registry.replicas[0].url;
   const longGroup = `v2-${'0123456789'.repeat(5)}`;
   await Promise.all([registry.servers('pay', 'v1', 2), registry.servers(LONG_NAME, 'v1', 1)]);
-  await Promise.all([registry.servers('pay', 'v2', 2, '--fail', '50%'), registry.servers(LONG_NAME, longGroup, 1)]);
+  await Promise.all([
+    registry.servers('pay', 'v2', 2, '--fail', '50%'),
+    registry.servers(LONG_NAME, longGroup, 1),
+  ]);
   await registry.cli('canary', 'pay', 'v2', '--share', '50%', '--reason', HTML, '--actor', HTML);
-  await registry.cli('rollout', 'start', LONG_NAME, longGroup, '--step-time', '1h', '--reason', HTML, '--no-wait');
+  await registry.cli(
+    'rollout',
+    'start',
+    LONG_NAME,
+    longGroup,
+    '--step-time',
+    '1h',
+    '--reason',
+    HTML,
+    '--no-wait',
+  );
   registry.background('register', 'pay', 'v3', '127.0.0.1:9', '--metadata', `note=${HTML}`);
   await registry.cli('wait', 'pay', 'v3');
   caller = await registry.caller('pay', '--name', HTML);
@@ -47,53 +60,72 @@ test('HTML in names, reasons and metadata appears as text', async (t) => {
 test('the content security policy blocks inline scripts, markup from strings, and other hosts', async (t) => {
   const page = await openPage(t, browser, origin);
   await live(page);
-  const loaded = await page.evaluate(() => performance.getEntriesByType('resource').map(({ name }) => name));
+  const loaded = await page.evaluate(() =>
+    performance.getEntriesByType('resource').map(({ name }) => name),
+  );
   assert.deepEqual([...new Set(loaded.map((url) => new URL(url).origin))], [origin]);
   await page.evaluate(() => {
     window.blocked = new Set();
-    document.addEventListener('securitypolicyviolation', (event) => window.blocked.add(event.effectiveDirective));
+    document.addEventListener('securitypolicyviolation', (event) =>
+      window.blocked.add(event.effectiveDirective),
+    );
     const policy = trustedTypes.createPolicy('test', { createScript: (text) => text });
-    const script = Object.assign(document.createElement('script'), { text: policy.createScript('window.ran = true') });
+    const script = Object.assign(document.createElement('script'), {
+      text: policy.createScript('window.ran = true'),
+    });
     document.body.append(script, Object.assign(new Image(), { src: 'http://localhost:9/' }));
     fetch('http://localhost:9/').catch(() => {});
-    Promise.resolve().then(() => (document.body.innerHTML = '<b>markup</b>')).catch(() => {});
+    Promise.resolve()
+      .then(() => (document.body.innerHTML = '<b>markup</b>'))
+      .catch(() => {});
   });
   const blocked = () => page.evaluate(() => [...window.blocked].sort());
   await until('four violations', async () => (await blocked()).length >= 4);
-  assert.deepEqual(await blocked(), ['connect-src', 'img-src', 'require-trusted-types-for', 'script-src-elem']);
+  assert.deepEqual(await blocked(), [
+    'connect-src',
+    'img-src',
+    'require-trusted-types-for',
+    'script-src-elem',
+  ]);
   assert.equal(await page.evaluate(() => window.ran), undefined);
 });
 
-test('the charts have the failures of each group, and the keyboard reads them', async (t) => {
+test('charts show per-group error rates and support keyboard navigation', async (t) => {
   const page = await openPage(t, browser, `${origin}/services/pay?range=1h`);
   const charts = page.getByRole('slider');
   const values = () => charts.getAttribute('aria-valuetext');
-  const expected = /v1: [\d.]+\/s, 0% failed.*v2: [\d.]+\/s, [3-6]\d(\.\d)?% failed/;
+  const expected = /v1: [\d.]+\/s, 0% errors.*v2: [\d.]+\/s, [3-6]\d(\.\d)?% errors/;
   await until('the values', async () => expected.test(await values()));
-  await charts.getByText('No record').first().waitFor();
-  await page.getByRole('button', { name: 'Fit' }).click();
+  await charts.getByText('No data').first().waitFor();
+  await page.getByRole('button', { name: 'Auto' }).click();
   await until('two samples', async () => (await charts.getAttribute('aria-valuemax')) > 0);
   await charts.press('Home');
   await until('the first sample', async () => (await charts.getAttribute('aria-valuenow')) === '0');
 });
 
-test('axe finds no violation, light and wide or dark and narrow, and nothing scrolls sideways at 390 px', async (t) => {
+test('pages pass axe in both themes and do not overflow at 390 px', async (t) => {
   const page = await openPage(t, browser, origin);
   const axe = requirePackage('axe-core').source;
   const check = async (name, ready, scope = 'html') => {
     await ready.waitFor();
     await live(page);
     if (await page.evaluate(() => !window.axe)) await page.evaluate(axe);
-    for (const [colorScheme, viewport] of [['light', WIDE], ['dark', NARROW]]) {
+    for (const [colorScheme, viewport] of [
+      ['light', WIDE],
+      ['dark', NARROW],
+    ]) {
       await Promise.all([page.emulateMedia({ colorScheme }), page.setViewportSize(viewport)]);
       const violations = await page.evaluate(async (scope) => {
         const { violations } = await window.axe.run(scope, { resultTypes: ['violations'] });
-        return violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html} ${node.failureSummary}`));
+        return violations.flatMap(({ id, nodes }) =>
+          nodes.map((node) => `${id}: ${node.html} ${node.failureSummary}`),
+        );
       }, scope);
       assert.deepEqual(violations, [], `${name}, ${colorScheme}`);
     }
     const isTooWide = (element) => element.scrollWidth > element.clientWidth;
-    for (const box of ['html', 'dialog']) assert.ok(!(await page.locator(box).evaluate(isTooWide)), `${name}: ${box}`);
+    for (const box of ['html', 'dialog'])
+      assert.ok(!(await page.locator(box).evaluate(isTooWide)), `${name}: ${box}`);
   };
 
   await check('overview', page.getByRole('button', { name: 'Roll back v2', exact: true }));
@@ -101,7 +133,12 @@ test('axe finds no violation, light and wide or dark and narrow, and nothing scr
   await check('dialog', page.getByRole('dialog').getByText('After'), 'dialog');
   await page.goto(`${origin}/services/pay`);
   await check('service', page.getByRole('slider'));
-  for (const [tab, text] of [['Callers', 'Client crate'], ['Dependencies', 'Not named'], ['History', 'Created'], ['Policy', 'Balancing']]) {
+  for (const [tab, text] of [
+    ['Callers', 'Rust client'],
+    ['Dependencies', 'Unidentified'],
+    ['History', 'Created'],
+    ['Policy', 'Load balancing'],
+  ]) {
     await page.getByRole('tab', { name: tab }).click();
     await check(tab, page.getByRole('tabpanel').getByText(text), '[role=tabpanel]');
   }
@@ -113,7 +150,7 @@ test('axe finds no violation, light and wide or dark and narrow, and nothing scr
   await check('cluster', page.getByRole('heading', { name: 'Replica 1 is the leader' }));
 });
 
-test('of 5,000 services, the faulty one is first', async (t) => {
+test('an unhealthy service is listed first among 5,000', async (t) => {
   const large = await Registry.start();
   t.after(() => large.stop());
   await caller.kill();

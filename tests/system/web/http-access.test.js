@@ -1,4 +1,4 @@
-// Checks which client may use which route: roles, Host, Origin, content type, and the token of the proxy.
+// Tests HTTP access control: roles, Host, Origin, content type and the proxy token.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
@@ -9,18 +9,39 @@ import { open, request, tlsOptions } from './http.js';
 import { Registry, until } from './processes.js';
 
 const ALLOWED = 'allowed';
-/** The roles of docs/guides/http-api.md. The proxy uses the main port, which has no probes and no metrics. */
+/**
+ * Roles from docs/guides/http-api.md. The proxy uses the main port, which doesn't serve probes or
+ * metrics.
+ */
 const RIGHTS = {
-  'operator': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: ALLOWED },
-  'deployer': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: 403 },
-  'deployer of another service': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
-  'backup': { probe: ALLOWED, metrics: 403, read: 403, change: 403, forget: 403 },
-  'source': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
-  'reader': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
-  'service': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  operator: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: ALLOWED },
+  deployer: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: 403 },
+  'deployer of another service': {
+    probe: ALLOWED,
+    metrics: ALLOWED,
+    read: ALLOWED,
+    change: 403,
+    forget: 403,
+  },
+  backup: { probe: ALLOWED, metrics: 403, read: 403, change: 403, forget: 403 },
+  source: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  reader: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  service: { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
   'no certificate': { probe: ALLOWED, metrics: 403, read: 403, change: 403, forget: 403 },
-  'anonymous allowed': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
-  'proxy of an operator': { probe: 404, metrics: 404, read: ALLOWED, change: ALLOWED, forget: ALLOWED },
+  'anonymous allowed': {
+    probe: ALLOWED,
+    metrics: ALLOWED,
+    read: ALLOWED,
+    change: 403,
+    forget: 403,
+  },
+  'proxy of an operator': {
+    probe: 404,
+    metrics: 404,
+    read: ALLOWED,
+    change: ALLOWED,
+    forget: ALLOWED,
+  },
   'proxy of a reader': { probe: 404, metrics: 404, read: ALLOWED, change: 403, forget: 403 },
   'proxy without its token': { probe: 401, metrics: 401, read: 401, change: 401, forget: 401 },
   'proxy with a wrong token': { probe: 401, metrics: 401, read: 401, change: 401, forget: 401 },
@@ -35,27 +56,38 @@ async function start(...flags) {
   const registry = await Registry.start({ tls: true, flags });
   await registry.servers('pay', 'v1', 2);
   await registry.servers('pay', 'v2', 2);
-  // With an ended rollout, each read has something to return, and changes of weights are possible.
+  // A finished rollout gives every read something to return without blocking weight changes.
   await registry.cli('rollout', 'start', 'pay', 'v2', '--no-wait');
   await registry.cli('rollout', 'abort', 'pay');
   return registry;
 }
 
 function direct(registry, directory) {
-  return { origin: registry.replicas[0].url, ...tlsOptions(registry, directory, { keepAlive: true }) };
+  return {
+    origin: registry.replicas[0].url,
+    ...tlsOptions(registry, directory, { keepAlive: true }),
+  };
 }
 
-const proxied = ({ origin }, token) => ({ origin, headers: token && { authorization: `Bearer ${token}` } });
-const histories = () => Promise.all([strict, lenient].map((registry) => registry.cli('history', 'pay')));
+const proxied = ({ origin }, token) => ({
+  origin,
+  headers: token && { authorization: `Bearer ${token}` },
+});
+const histories = () =>
+  Promise.all([strict, lenient].map((registry) => registry.cli('history', 'pay')));
 
 async function statusOf({ origin, ...client }, { path, json }, headers) {
-  const response = await open(origin + path, { ...client, json, headers: { ...client.headers, ...headers } });
+  const response = await open(origin + path, {
+    ...client,
+    json,
+    headers: { ...client.headers, ...headers },
+  });
   if (response.headers['content-type'] === 'text/event-stream') response.destroy();
   else await text(response);
   return response.statusCode;
 }
 
-/** Each operation of the description, so that a new route is tested too. */
+/** Lists every operation in the OpenAPI spec so that new routes are covered automatically. */
 function routesOf(description) {
   const described = Object.entries(description.paths).flatMap(([template, operations]) => {
     const path = template.replace('{service}', 'pay').replace('{instance}', 'v1-1');
@@ -65,7 +97,11 @@ function routesOf(description) {
       const fields = Object.fromEntries(required.map((name) => [name, REQUIRED_FIELDS[name]]));
       // A teardown needs either `group` or `replaced_by`, so the schema requires neither.
       if (path.endsWith('/teardown')) fields.group = REQUIRED_FIELDS.group;
-      return { path, kind: path.endsWith('/forget') ? 'forget' : 'change', json: { ...fields, retry: true } };
+      return {
+        path,
+        kind: path.endsWith('/forget') ? 'forget' : 'change',
+        json: { ...fields, retry: true },
+      };
     });
   });
   return [...described, ...UNDESCRIBED.map((path) => ({ path, kind: 'read' }))];
@@ -80,13 +116,13 @@ before(async () => {
   const readerProxy = await strict.proxy('--tls', reader);
   proxy = await strict.proxy();
   clients = {
-    'operator': direct(strict, join(strict.directory, 'certs/operator-ann')),
-    'deployer': direct(strict, await strict.certificate('deployer/pay')),
+    operator: direct(strict, join(strict.directory, 'certs/operator-ann')),
+    deployer: direct(strict, await strict.certificate('deployer/pay')),
     'deployer of another service': direct(strict, await strict.certificate('deployer/mail')),
-    'backup': direct(strict, await strict.certificate('backup/cron')),
-    'source': direct(strict, await strict.certificate('source/kubernetes')),
-    'reader': direct(strict, reader),
-    'service': direct(strict, await strict.certificate('service/pay')),
+    backup: direct(strict, await strict.certificate('backup/cron')),
+    source: direct(strict, await strict.certificate('source/kubernetes')),
+    reader: direct(strict, reader),
+    service: direct(strict, await strict.certificate('service/pay')),
     'no certificate': direct(strict),
     'anonymous allowed': direct(lenient),
     'proxy of an operator': proxied(proxy, proxy.token),
@@ -94,21 +130,29 @@ before(async () => {
     'proxy without its token': proxied(proxy),
     'proxy with a wrong token': proxied(proxy, readerProxy.token),
   };
-  routes = routesOf((await request(`${clients.operator.origin}/openapi.json`, clients.operator)).body);
+  routes = routesOf(
+    (await request(`${clients.operator.origin}/openapi.json`, clients.operator)).body,
+  );
   assert.deepEqual(new Set(routes.map(({ kind }) => kind)), new Set(Object.keys(RIGHTS.operator)));
   for (const client of [clients.operator, clients['anonymous allowed']]) {
-    await until('the targets', async () => (await statusOf(client, { path: '/api/v1/prometheus' })) === 200);
+    await until(
+      'the targets',
+      async () => (await statusOf(client, { path: '/api/v1/prometheus' })) === 200,
+    );
   }
 });
 after(() => Promise.all([strict?.stop(), lenient?.stop()]));
 
 for (const [name, rights] of Object.entries(RIGHTS)) {
-  test(`each route answers as the table says: ${name}`, async () => {
+  test(`every route enforces the access table: ${name}`, async () => {
     const earlier = await histories();
     for (const { path, kind, json } of routes.filter(({ kind }) => kind in rights)) {
       const isAllowed = rights[kind] === ALLOWED;
-      const status = await statusOf(clients[name], { path, json: json && { ...json, dry_run: isAllowed } });
-      // 409 comes from the rules of the change, after the check of the role.
+      const status = await statusOf(clients[name], {
+        path,
+        json: json && { ...json, dry_run: isAllowed },
+      });
+      // A 409 means that the request was authorized, then rejected by a guard.
       const expected = !isAllowed ? [rights[kind]] : json ? [200, 409] : [200];
       assert.ok(expected.includes(status), `${kind} ${path}: ${status} instead of ${expected}`);
     }
@@ -116,20 +160,26 @@ for (const [name, rights] of Object.entries(RIGHTS)) {
   });
 }
 
-test('a deployer cannot name another service beside its own', async () => {
+test('a deployer cannot include another service alongside its own', async () => {
   for (const action of ['switch', 'rollback', 'rollout']) {
     const json = { group: 'v2', with: { mail: 'v2' }, dry_run: true };
-    assert.equal(await statusOf(clients.deployer, { path: `/api/v1/services/pay/${action}`, json }), 403, action);
+    assert.equal(
+      await statusOf(clients.deployer, { path: `/api/v1/services/pay/${action}`, json }),
+      403,
+      action,
+    );
   }
 });
 
-test('the audit file has a change that a role may not make', async () => {
+test('denied changes are recorded in the audit log', async () => {
   const lines = () => readFileSync(join(strict.directory, 'audit.json'), 'utf8').split('\n');
-  await until('the line', () => lines().some((line) => line.includes('reader/ann') && line.includes('canary')));
+  await until('the line', () =>
+    lines().some((line) => line.includes('reader/ann') && line.includes('canary')),
+  );
 });
 
 for (const name of ['operator', 'proxy of an operator']) {
-  test(`a page of another site can neither read nor change anything: ${name}`, async () => {
+  test(`cross-site reads and writes are blocked: ${name}`, async () => {
     const client = clients[name];
     const { hostname, port } = new URL(client.origin);
     const foreign = [
@@ -139,14 +189,26 @@ for (const name of ['operator', 'proxy of an operator']) {
       { origin: `http://${hostname}:1` },
       { origin: 'null' },
     ];
-    const forms = ['application/x-www-form-urlencoded', 'multipart/form-data; boundary=x', 'text/plain'];
+    const forms = [
+      'application/x-www-form-urlencoded',
+      'multipart/form-data; boundary=x',
+      'text/plain',
+    ];
     const earlier = await histories();
     for (const route of routes.filter(({ kind }) => ['read', 'change', 'forget'].includes(kind))) {
       for (const headers of foreign) {
-        assert.equal(await statusOf(client, route, headers), 403, `${route.path} ${JSON.stringify(headers)}`);
+        assert.equal(
+          await statusOf(client, route, headers),
+          403,
+          `${route.path} ${JSON.stringify(headers)}`,
+        );
       }
       for (const type of route.json ? forms : []) {
-        assert.equal(await statusOf(client, route, { 'content-type': type }), 415, `${route.path} ${type}`);
+        assert.equal(
+          await statusOf(client, route, { 'content-type': type }),
+          415,
+          `${route.path} ${type}`,
+        );
       }
     }
     const canary = { path: '/api/v1/services/pay/canary' };
@@ -159,14 +221,17 @@ for (const name of ['operator', 'proxy of an operator']) {
   });
 }
 
-test('--http-hosts adds a name, and probes and metrics accept any', async () => {
-  assert.equal(await statusOf(clients.reader, { path: '/api/v1/services' }, { host: 'registry.example' }), 200);
+test('--http-hosts allows an extra host, while probes and metrics accept any', async () => {
+  assert.equal(
+    await statusOf(clients.reader, { path: '/api/v1/services' }, { host: 'registry.example' }),
+    200,
+  );
   for (const path of Object.keys(KINDS)) {
     assert.equal(await statusOf(clients.reader, { path }, { host: 'other.example' }), 200, path);
   }
 });
 
-test('the proxy moves its token from the address to a cookie', async () => {
+test('the proxy moves its token from the URL to a cookie', async () => {
   const wrong = await request(`${proxy.origin}/cluster?token=${'0'.repeat(32)}`);
   assert.deepEqual([wrong.status, wrong.headers['set-cookie']], [401, undefined]);
   const { headers } = await request(`${proxy.origin}/cluster?token=${proxy.token}`);

@@ -1,4 +1,4 @@
-// Sends HTTP requests with any header and any client certificate, which `fetch` cannot do.
+// An HTTP client that, unlike `fetch`, supports arbitrary headers and client certificates.
 
 import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
@@ -9,15 +9,23 @@ import { createInterface } from 'node:readline';
 import { text } from 'node:stream/consumers';
 import { WAIT_TIMEOUT_MS } from './processes.js';
 
-/** The TLS options of a client of `registry`. `directory` has its certificate. Without one, it is anonymous. */
+/** Returns client TLS options using the certificate in `directory`, or none if it's omitted. */
 export function tlsOptions(registry, directory, { keepAlive = false } = {}) {
   const ca = readFileSync(join(registry.directory, 'certs/operator-ann/ca.crt'));
   const read = (name) => directory && readFileSync(join(directory, name));
-  // Without `servername`, Node would verify the name in the header Host.
-  return { agent: new https.Agent({ ca, cert: read('tls.crt'), key: read('tls.key'), servername: '', keepAlive }) };
+  // Without `servername`, Node would verify the certificate against the Host header.
+  return {
+    agent: new https.Agent({
+      ca,
+      cert: read('tls.crt'),
+      key: read('tls.key'),
+      servername: '',
+      keepAlive,
+    }),
+  };
 }
 
-/** Returns the response when its head has arrived. With `json`, the request is a POST. */
+/** Resolves once the response headers arrive. Passing `json` makes the request a POST. */
 export async function open(url, { json, headers, ...options } = {}) {
   const sent = (url.startsWith('https:') ? https : http).request(url, {
     method: json ? 'POST' : 'GET',
@@ -35,10 +43,14 @@ export async function request(url, options) {
   const response = await open(url, options);
   const { statusCode: status, headers } = response;
   const body = await text(response);
-  return { status, headers, body: headers['content-type'] === 'application/json' ? JSON.parse(body) : body };
+  return {
+    status,
+    headers,
+    body: headers['content-type'] === 'application/json' ? JSON.parse(body) : body,
+  };
 }
 
-/** Opens a stream of server-sent events. Returns a function that waits for the next event that matches. */
+/** Opens an event stream and returns a function that waits for the next matching event. */
 export async function events(test, url) {
   const response = await open(url);
   const reader = createInterface(response);

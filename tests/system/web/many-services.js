@@ -1,4 +1,4 @@
-// Registers thousands of services through gRPC. No process serves or renews them, so they last for their TTL.
+// Registers thousands of placeholder services over gRPC. Their leases are never renewed.
 
 import { promisify } from 'node:util';
 import { ROOT, requirePackage } from './packages.js';
@@ -7,13 +7,17 @@ const BATCH = 500;
 /** The longest TTL that the registry accepts. */
 const TTL = { seconds: 600 };
 
-/** Registers one instance each of `service-0000`, `service-0001`, and so on, at a replica without TLS. */
+/** Registers one instance each for `service-0000`, `service-0001` and so on, over plaintext. */
 export async function registerServices(replica, count) {
   const grpc = requirePackage('@grpc/grpc-js');
-  const definition = requirePackage('@grpc/proto-loader')
-    .loadSync('trimtab/v1/registration_service.proto', { includeDirs: [`${ROOT}proto`] });
+  const definition = requirePackage('@grpc/proto-loader').loadSync(
+    'trimtab/v1/registration_service.proto',
+    { includeDirs: [`${ROOT}proto`] },
+  );
   const { Registration } = grpc.loadPackageDefinition(definition).trimtab.v1;
-  const client = new Registration(replica.address, grpc.credentials.createInsecure(), { 'grpc.enable_http_proxy': 0 });
+  const client = new Registration(replica.address, grpc.credentials.createInsecure(), {
+    'grpc.enable_http_proxy': 0,
+  });
   const requests = Array.from({ length: count }, (_, index) => ({
     service: `service-${String(index).padStart(4, '0')}`,
     instance: { id: 'a', group: `v${1 + (index % 9)}`, address: `127.0.0.1:${10_000 + index}` },
@@ -21,7 +25,9 @@ export async function registerServices(replica, count) {
   }));
   try {
     while (requests.length > 0) {
-      const { results } = await promisify(client.registerBatch).call(client, { requests: requests.splice(0, BATCH) });
+      const { results } = await promisify(client.registerBatch).call(client, {
+        requests: requests.splice(0, BATCH),
+      });
       const refused = results.find((result) => result.rejected);
       if (refused) throw new Error(refused.rejected.message);
     }

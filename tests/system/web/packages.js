@@ -3,7 +3,7 @@
 import { createRequire } from 'node:module';
 import { fileURLToPath } from 'node:url';
 
-/** The root of the project. */
+/** The repository root. */
 export const ROOT = fileURLToPath(new URL('../../../', import.meta.url));
 
 export const requirePackage = createRequire(`${ROOT}target/web/`);

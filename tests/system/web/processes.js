@@ -1,4 +1,4 @@
-// Starts real processes for a test: replicas, instances, callers and the proxy. TRIMTAB_BINARY names the program.
+// Runs replicas, instances, callers and the proxy as real processes, using TRIMTAB_BINARY.
 
 import { execFile, spawn } from 'node:child_process';
 import { randomInt } from 'node:crypto';
@@ -12,18 +12,22 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
 
 export const BINARY = process.env.TRIMTAB_BINARY ?? 'trimtab';
-/** The program that starts the replicas. Its source is tests/src/bin/test-registry.rs. */
+/** The harness that runs the replicas, built from tests/src/bin/test-registry.rs. */
 const HARNESS = join(dirname(BINARY), 'test-registry');
-/** The bound of each wait. It is far above what a busy machine needs. */
+/** Timeout for every wait, generous enough for a heavily loaded machine. */
 export const WAIT_TIMEOUT_MS = 60_000;
 const OUTPUT_KEPT = 20_000;
-const ENVIRONMENT = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith('TRIMTAB_')));
+const ENVIRONMENT = Object.fromEntries(
+  Object.entries(process.env).filter(([name]) => !name.startsWith('TRIMTAB_')),
+);
 
 const running = new Set();
-process.on('exit', () => running.forEach((child) => child.kill('SIGKILL')));
+process.on('exit', () => {
+  for (const child of running) child.kill('SIGKILL');
+});
 for (const signal of ['SIGINT', 'SIGTERM']) process.on(signal, () => process.exit(1));
 
-/** Returns the first result of `check` that is not falsy. An exception counts as "not yet". */
+/** Polls `check` until it returns a truthy value, retrying on exceptions. */
 export async function until(what, check) {
   const deadline = Date.now() + WAIT_TIMEOUT_MS;
   for (let cause; ; await sleep(50)) {
@@ -38,8 +42,8 @@ export async function until(what, check) {
 }
 
 /**
- * Returns free addresses on one loopback host of their own. On 127.0.0.1, an outgoing connection could take a port
- * before a server uses it. Only Linux has other loopback hosts.
+ * Returns free addresses on a dedicated loopback IP (on Linux only). On 127.0.0.1, an outgoing
+ * connection could take a port before the server binds it.
  */
 export async function unusedAddresses(count) {
   const random = `127.${randomInt(128, 255)}.${randomInt(256)}.${randomInt(1, 255)}`;
@@ -51,7 +55,7 @@ export async function unusedAddresses(count) {
   return addresses;
 }
 
-/** A running program. `stdout` has the start of its output, and `stderr` the end of its log. */
+/** A child process. Keeps the head of `stdout` and the tail of `stderr`. */
 class Program {
   stdout = '';
   stderr = '';
@@ -59,16 +63,25 @@ class Program {
   constructor(command, args, cwd) {
     this.child = spawn(command, args, { cwd, env: ENVIRONMENT });
     running.add(this.child);
-    this.child.stdout.on('data', (text) => this.stdout.length < OUTPUT_KEPT && (this.stdout += text));
-    this.child.stderr.on('data', (text) => (this.stderr = (this.stderr + text).slice(-OUTPUT_KEPT)));
+    this.child.stdout.on('data', (text) => {
+      if (this.stdout.length < OUTPUT_KEPT) this.stdout += text;
+    });
+    this.child.stderr.on(
+      'data',
+      (text) => (this.stderr = (this.stderr + text).slice(-OUTPUT_KEPT)),
+    );
     this.child.on('error', (error) => (this.stderr += error.message));
-    this.ended = new Promise((resolve) => this.child.on('close', resolve)).then(() => running.delete(this.child));
+    this.ended = new Promise((resolve) => this.child.on('close', resolve)).then(() =>
+      running.delete(this.child),
+    );
   }
 
   /** Waits for the first JSON value that it prints. */
   async firstJson() {
-    const first = () => JSON.parse(this.stdout.match(/^\{.*\}$|^\{[^]*?^\}/m)[0]);
-    const { value } = await until('the first output', () => (running.has(this.child) ? { value: first() } : {}));
+    const first = () => JSON.parse(this.stdout.match(/^\{.*\}$|^\{[\s\S]*?^\}/m)[0]);
+    const { value } = await until('the first output', () =>
+      running.has(this.child) ? { value: first() } : {},
+    );
     if (!value) throw new Error(`${this.child.spawnargs.join(' ')} ended:\n${this.stderr}`);
     return value;
   }
@@ -79,13 +92,19 @@ class Program {
   }
 }
 
-/** One replica. `address` is that of gRPC, and `url` that of the HTTP port. Both stay after a restart. */
+/** A replica, whose gRPC `address` and HTTP `url` are stable across restarts. */
 class Replica {
   constructor(registry, { id, address, http }) {
-    Object.assign(this, { registry, id, address, http, url: `${registry.tls ? 'https' : 'http'}://${http}` });
+    Object.assign(this, {
+      registry,
+      id,
+      address,
+      http,
+      url: `${registry.tls ? 'https' : 'http'}://${http}`,
+    });
   }
 
-  /** Starts the process with its data directory, and does not wait until it is ready. */
+  /** Starts the process without waiting for readiness. */
   launch() {
     return this.registry.tell('launch', this.id);
   }
@@ -108,7 +127,7 @@ class Replica {
   }
 }
 
-/** A registry in a temporary directory, with all processes that use it. `stop` ends them. */
+/** A registry in a temporary directory. `stop` also terminates the processes that use it. */
 export class Registry {
   directory = mkdtempSync(join(tmpdir(), 'trimtab-web-'));
   replicas = [];
@@ -117,13 +136,23 @@ export class Registry {
   #answers;
 
   /**
-   * With `tls`, the directory has `certs/`, and commands use the certificate `operator-ann`.
-   * `flags` are further arguments of `trimtab serve`. With `start: false`, the caller starts the replicas.
+   * With `tls`, certificates are generated in `certs/` and commands authenticate as `operator-ann`.
+   * `flags` are passed to `trimtab serve`. With `start: false`, replicas must be started manually.
    */
   static async start({ replicas = 1, tls = false, flags = [], start = true } = {}) {
     const registry = Object.assign(new Registry(), { tls });
-    const settings = [`--replicas=${replicas}`, '--ports=http', ...(tls ? ['--tls'] : []), '--', ...flags];
-    registry.#harness = new Program(HARNESS, [BINARY, registry.directory, ...settings], registry.directory);
+    const settings = [
+      `--replicas=${replicas}`,
+      '--ports=http',
+      ...(tls ? ['--tls'] : []),
+      '--',
+      ...flags,
+    ];
+    registry.#harness = new Program(
+      HARNESS,
+      [BINARY, registry.directory, ...settings],
+      registry.directory,
+    );
     registry.#answers = createInterface(registry.#harness.child.stdout)[Symbol.asyncIterator]();
     try {
       const described = await registry.#answer();
@@ -150,25 +179,30 @@ export class Registry {
     throw new Error(`${HARNESS} ended:\n${this.#harness.stderr}`);
   }
 
-  /** Starts any program in the directory. */
+  /** Spawns a process in the registry's directory. */
   spawn(command, args) {
     const program = new Program(command, args, this.directory);
     this.#programs.push(program);
     return program;
   }
 
-  /** Starts a command of `trimtab` that keeps running. */
+  /** Starts a long-running `trimtab` command. */
   background(...args) {
     return this.spawn(BINARY, [...args, ...this.#connection(args)]);
   }
 
-  /** Runs a command of `trimtab`, and returns its JSON. It throws if the command fails. */
+  /** Runs a `trimtab` command and returns its JSON output. Throws on failure. */
   async cli(...args) {
     const timeout = args.includes('--timeout') ? [] : ['--timeout', `${WAIT_TIMEOUT_MS}ms`];
-    return JSON.parse(await this.#run([...args, ...this.#connection(args), ...timeout, '--output', 'json']));
+    return JSON.parse(
+      await this.#run([...args, ...this.#connection(args), ...timeout, '--output', 'json']),
+    );
   }
 
-  /** Issues a certificate for a role such as `reader/ann`, and returns its directory. `flags` are for `cert issue`. */
+  /**
+   * Issues a certificate for a role such as `reader/ann` and returns its directory. `flags` are
+   * passed to `cert issue`.
+   */
   async certificate(role, ...flags) {
     const directory = join(this.directory, 'certs', role.replace('/', '-'));
     await this.#run(['cert', 'issue', role, '--out', directory, ...flags]);
@@ -184,18 +218,31 @@ export class Registry {
     return program;
   }
 
-  /** Starts a demo caller, and waits for its first call. */
+  /** Starts a demo caller and waits for its first request. */
   async caller(service, ...flags) {
     const program = this.background('demo', 'caller', service, ...flags);
     await program.firstJson();
     return program;
   }
 
-  /** Starts `trimtab console`. `url` has the token, and `origin` has not. */
+  /** Starts `trimtab console`. The returned `url` includes the token; `origin` doesn't. */
   async proxy(...flags) {
-    const program = this.background('console', '--no-open', '--listen', '127.0.0.1:0', '--output', 'json', ...flags);
+    const program = this.background(
+      'console',
+      '--no-open',
+      '--listen',
+      '127.0.0.1:0',
+      '--output',
+      'json',
+      ...flags,
+    );
     const { url } = await program.firstJson();
-    return { program, url, origin: new URL(url).origin, token: new URL(url).searchParams.get('token') };
+    return {
+      program,
+      url,
+      origin: new URL(url).origin,
+      token: new URL(url).searchParams.get('token'),
+    };
   }
 
   async stop() {
@@ -208,7 +255,9 @@ export class Registry {
   /** The global flags that `args` does not set. */
   #connection(args) {
     return [
-      ...(args.includes('--endpoints') ? [] : ['--endpoints', this.replicas.map(({ address }) => address).join(',')]),
+      ...(args.includes('--endpoints')
+        ? []
+        : ['--endpoints', this.replicas.map(({ address }) => address).join(',')]),
       ...(this.tls && !args.includes('--tls') ? ['--tls', 'certs/operator-ann'] : []),
     ];
   }

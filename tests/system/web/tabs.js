@@ -1,34 +1,44 @@
-// Opens tabs in one window of Chromium, through its DevTools protocol. Playwright keeps all of its pages visible.
+// Opens background tabs over the DevTools protocol, since Playwright keeps every page visible.
 
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 
-const FLAGS = ['--headless', '--no-sandbox', '--no-proxy-server', '--disable-background-networking', '--disable-gpu'];
+const FLAGS = [
+  '--headless',
+  '--no-sandbox',
+  '--no-proxy-server',
+  '--disable-background-networking',
+  '--disable-gpu',
+];
 
 export class Window {
   #child;
   #waiting = new Map();
   #lastId = 0;
 
-  /** The browser ends when its pipe closes, so it never outlives the test. */
+  /** The browser exits when its pipe closes, so it never outlives the test. */
   constructor(profile) {
     const args = [...FLAGS, '--remote-debugging-pipe', `--user-data-dir=${profile}`, 'about:blank'];
-    this.#child = spawn('chromium', args, { stdio: ['ignore', 'ignore', 'ignore', 'pipe', 'pipe'] });
+    this.#child = spawn('chromium', args, {
+      stdio: ['ignore', 'ignore', 'ignore', 'pipe', 'pipe'],
+    });
     let rest = '';
     this.#child.stdio[4].setEncoding('utf8').on('data', (text) => {
       const messages = (rest + text).split('\0');
       rest = messages.pop();
-      for (const message of messages.map((json) => JSON.parse(json))) this.#waiting.get(message.id)?.(message);
+      for (const message of messages.map((json) => JSON.parse(json)))
+        this.#waiting.get(message.id)?.(message);
     });
   }
 
-  /** Opens a tab in front of the others. */
+  /** Opens a foreground tab. */
   async open(url) {
     const { targetId } = await this.#send('Target.createTarget', { url });
     const { sessionId } = await this.#send('Target.attachToTarget', { targetId, flatten: true });
     return {
       show: () => this.#send('Target.activateTarget', { targetId }),
-      evaluate: async (expression) => (await this.#send('Runtime.evaluate', { expression }, sessionId)).result.value,
+      evaluate: async (expression) =>
+        (await this.#send('Runtime.evaluate', { expression }, sessionId)).result.value,
     };
   }
 

@@ -1,5 +1,5 @@
-// Places the services of the map in columns, from callers on the left to their dependencies on the right.
-// A narrow window has the callers at the top.
+// Lays out the service map with callers to the left of their dependencies, or above them in narrow
+// windows.
 
 import { Graph, layout } from '../dagre.js';
 
@@ -13,7 +13,7 @@ const LABEL = { width: 58, height: 20, labelpos: 'c' };
 let last = { key: '', graph: new Graph() };
 
 /**
- * The positions change only when a service or a dependency comes or goes, so the map stays still while its numbers change.
+ * Computes the layout, cached by topology so that the map stays still as metrics update.
  * @param {string[]} names
  * @param {{from: string, to: string}[]} edges
  */
@@ -22,7 +22,14 @@ export function place(names, edges) {
   const rankdir = innerWidth < NARROW ? 'TB' : 'LR';
   const key = JSON.stringify([nodes, pairs, rankdir]);
   if (key !== last.key) {
-    const graph = new Graph().setGraph({ rankdir, nodesep: 18, ranksep: 44, edgesep: 8, marginx: 18, marginy: 18 });
+    const graph = new Graph().setGraph({
+      rankdir,
+      nodesep: 18,
+      ranksep: 44,
+      edgesep: 8,
+      marginx: 18,
+      marginy: 18,
+    });
     for (const name of nodes) graph.setNode(name, { ...NODE });
     for (const [from, to] of pairs) graph.setEdge(from, to, { ...LABEL });
     layout(graph);
@@ -32,7 +39,7 @@ export function place(names, edges) {
 }
 
 /**
- * The path of a smooth line along these points, with an arrowhead at its end.
+ * Returns an SVG path that curves along the points and ends in an arrowhead.
  * @param {Point[]} points
  */
 export function arrow(points) {
@@ -42,6 +49,7 @@ export function arrow(points) {
     return `Q${point.x} ${point.y} ${(point.x + next.x) / 2} ${(point.y + next.y) / 2}`;
   });
   const angle = Math.atan2(end.y - before.y, end.x - before.x);
-  const barb = (/** @type {number} */ turn) => `${end.x - 8 * Math.cos(angle + turn)} ${end.y - 8 * Math.sin(angle + turn)}`;
+  const barb = (/** @type {number} */ turn) =>
+    `${end.x - 8 * Math.cos(angle + turn)} ${end.y - 8 * Math.sin(angle + turn)}`;
   return `M${first.x} ${first.y}${bends.join('')}L${end.x} ${end.y}M${barb(0.45)}L${end.x} ${end.y}L${barb(-0.45)}`;
 }

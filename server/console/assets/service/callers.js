@@ -1,17 +1,18 @@
-// The tab with the callers of a service, and the revision that each of them uses.
+// The Callers tab: a service's callers and the revision each is using.
 
 /** @import { CallerDetail, CallerList, DescribeResponse } from 'trimtab-api' */
 /** @import { Polled } from '../polled.js' */
 import { warnings } from '../dialog.js';
 import { h } from '../dom.js';
-import { NOTHING, count, duration, plural } from '../format.js';
+import { count, duration, NO_VALUE, plural } from '../format.js';
 import { badge, empty, loadingState, pager, table } from '../parts.js';
 import { redraw } from '../redraw.js';
 import { sortingBy } from '../sorting.js';
 
 const PAGE_SIZE = 25;
 const COLUMNS = ['Caller', 'Route', 'Kind', 'Zone', '>Revision', '>Replica'];
-const title = (/** @type {CallerDetail} */ { part_of, name, caller_id }) => part_of.replace('/', ' ') || name || caller_id;
+const title = (/** @type {CallerDetail} */ { part_of, name, caller_id }) =>
+  part_of.replace('/', ' ') || name || caller_id;
 const SORTING = sortingBy({
   Caller: title,
   Kind: ({ kind }) => kind,
@@ -23,25 +24,41 @@ const SORTING = sortingBy({
 /** @param {Polled<CallerList>} list */
 export function callersTab(list) {
   let offset = 0;
-  const turnPage = (/** @type {number} */ first) => {
+  const goToPage = (/** @type {number} */ first) => {
     offset = first;
     redraw();
   };
-  /** @param {CallerList} answer */
+  /** @param {CallerList} response */
   const content = ({ callers, total, confirmed, route_revision }) => {
-    if (total === 0) return empty('No callers', h('p', {}, 'No process watches this service.'));
+    if (total === 0)
+      return empty('No callers', h('p', {}, 'No processes are watching this service.'));
     if (offset >= callers.length) offset = 0;
     const following = `${count(confirmed)} of ${plural(total, 'caller')}`;
-    const cut = callers.length < total && ` The list has the ${count(callers.length)} that are furthest behind.`;
+    const cut = callers.length < total && ` Showing the ${count(callers.length)} furthest behind.`;
     return [
-      h('p.toolbar.muted', {}, `The route of revision ${route_revision} is in effect on ${following}.`, cut),
-      table('Callers', COLUMNS, SORTING.sorted(callers).slice(offset, offset + PAGE_SIZE).map(row), SORTING),
-      pager({ offset, size: PAGE_SIZE, total: callers.length }, turnPage),
+      h(
+        'p.toolbar.muted',
+        {},
+        `Route revision ${route_revision} is in effect on ${following}.`,
+        cut,
+      ),
+      table(
+        'Callers',
+        COLUMNS,
+        SORTING.sorted(callers)
+          .slice(offset, offset + PAGE_SIZE)
+          .map(row),
+        SORTING,
+      ),
+      pager({ offset, size: PAGE_SIZE, total: callers.length }, goToPage),
     ];
   };
   return (/** @type {DescribeResponse} */ status) => {
-    const answer = list.poll(`${status.route_revision} ${status.callers_confirmed}`);
-    return [loadingState('the callers', list), answer && [warnings(answer.warnings), content(answer)]];
+    const response = list.poll(`${status.route_revision} ${status.callers_confirmed}`);
+    return [
+      loadingState('callers', list),
+      response && [warnings(response.warnings), content(response)],
+    ];
   };
 }
 
@@ -50,11 +67,20 @@ function row(caller) {
   return {
     key: `${caller.replica_id} ${caller.caller_id}`,
     cells: [
-      [title(caller), h('p.detail', {}, [caller.part_of && caller.name, title(caller) !== caller.caller_id && caller.caller_id].filter(Boolean).join(' · '))],
+      [
+        title(caller),
+        h(
+          'p.detail',
+          {},
+          [caller.part_of && caller.name, title(caller) !== caller.caller_id && caller.caller_id]
+            .filter(Boolean)
+            .join(' · '),
+        ),
+      ],
       routeState(caller),
-      caller.kind || 'Client crate',
-      caller.zone || NOTHING,
-      caller.revision || NOTHING,
+      caller.kind || 'Rust client',
+      caller.zone || NO_VALUE,
+      caller.revision || NO_VALUE,
       caller.replica_id,
     ],
   };
@@ -63,6 +89,6 @@ function row(caller) {
 /** @param {CallerDetail} caller */
 function routeState({ confirmed, nack_message: nack, lag_ms: behind }) {
   if (nack) return [badge('bad', 'Rejected'), h('p.detail', {}, nack)];
-  if (confirmed) return badge('good', 'Current');
-  return badge('warn', behind === null ? 'Not confirmed yet' : `Behind for ${duration(behind)}`);
+  if (confirmed) return badge('good', 'Synced');
+  return badge('warn', behind === null ? 'Pending' : `Lagging for ${duration(behind)}`);
 }

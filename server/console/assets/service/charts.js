@@ -1,4 +1,4 @@
-// The charts of calls, failures and latency on one time axis, with a mark at each change.
+// Error rate, request rate and latency charts on a shared time axis, annotated with changes.
 
 /** @import { Child } from '../dom.js' */
 /** @import { Curve } from './plot.js' */
@@ -7,7 +7,7 @@
 import { parameter, setParameters } from '../address.js';
 import { h } from '../dom.js';
 import { duration, latency, percent, perSecond, timeOfDay } from '../format.js';
-import { colour, groupName } from '../groups.js';
+import { color, groupName } from '../groups.js';
 import { card, empty, loadingState } from '../parts.js';
 import { Polled } from '../polled.js';
 import { redraw } from '../redraw.js';
@@ -17,7 +17,7 @@ import { plot } from './plot.js';
 import { HOUR_MS, loadRecording, samplesOf } from './samples.js';
 
 /**
- * @typedef {object} Scene What the charts show.
+ * @typedef {object} Scene Data shared by the charts.
  * @property {string} service
  * @property {number} from
  * @property {number} to
@@ -27,22 +27,22 @@ import { HOUR_MS, loadRecording, samplesOf } from './samples.js';
  * @property {{time: number, change: RouteChange}[]} marks Oldest first.
  */
 
-/** The values of the parameter `range`. Without one, the range fits the recorded calls. */
+/** Options for the `range` query parameter. The default fits the available data. */
 const RANGES = [
-  { id: '', name: 'Fit', ms: 0 },
+  { id: '', name: 'Auto', ms: 0 },
   { id: '5m', name: '5 min', ms: 300_000 },
   { id: '15m', name: '15 min', ms: 900_000 },
   { id: '1h', name: '1 h', ms: HOUR_MS },
 ];
 const RANGE_MIN_MS = 30_000;
-/** The record normally ends a few seconds ago. A longer delay is shown as time without a record. */
+/** Data normally lags by a few seconds. A longer delay is shown as a gap. */
 const DELAY_MS = 10_000;
 const TICK_SECONDS = [10, 15, 30, 60, 120, 300, 600, 900];
 const TICKS_MAX = 6;
 /** @type {Values} */
 const NO_REQUESTS = { rate: 0, failed: null, p50: null, p99: null };
 
-/** @type {number | undefined} The time that the pointer or the arrow keys have selected. */
+/** @type {number | undefined} The time selected with the pointer or keyboard. */
 let cursor;
 
 /** @param {string} service */
@@ -53,16 +53,31 @@ export function chartsCard(service) {
     const recording = load.poll();
     const range = RANGES.find(({ id }) => id === parameter('range')) ?? RANGES[0];
     const choices = RANGES.map(({ id, name }) =>
-      h('button', { 'aria-pressed': String(id === range.id), onclick: () => setParameters({ range: id }) }, name));
-    return card('Calls over time', h('div.choices', { role: 'group', 'aria-label': 'Time range' }, choices),
-      loadingState('the charts', load),
-      recording !== undefined && ((recording && charts(service, recording, changes, range.ms)) || noRequests()));
+      h(
+        'button',
+        { 'aria-pressed': String(id === range.id), onclick: () => setParameters({ range: id }) },
+        name,
+      ),
+    );
+    return card(
+      'Metrics',
+      h('div.choices', { role: 'group', 'aria-label': 'Time range' }, choices),
+      loadingState('metrics', load),
+      recording !== undefined &&
+        ((recording && charts(service, recording, changes, range.ms)) || noRequests()),
+    );
   };
 }
 
 function noRequests() {
-  return empty('No calls on record for this time',
-    h('p', {}, 'Each replica keeps the last hour in memory, from its start on. Callers by DNS report no calls.'));
+  return empty(
+    'No traffic in this time range',
+    h(
+      'p',
+      {},
+      'Each replica keeps up to an hour of metrics in memory, which resets on restart. DNS callers do not report traffic.',
+    ),
+  );
 }
 
 /** @type {(service: string, recording: Recording, changes: RouteChange[], rangeMs: number) => Child} */
@@ -70,33 +85,51 @@ function charts(service, recording, changes, rangeMs) {
   const { since, until, periods } = recording;
   const all = changes.map((change) => ({ time: Date.parse(change.at ?? ''), change })).reverse();
   const to = now() - until > DELAY_MS ? now() : Math.max(until, all.at(-1)?.time ?? 0);
-  const from = to - (rangeMs || Math.min(HOUR_MS, Math.max(RANGE_MIN_MS, to - (periods[0]?.end ?? to))));
+  const from =
+    to - (rangeMs || Math.min(HOUR_MS, Math.max(RANGE_MIN_MS, to - (periods[0]?.end ?? to))));
   const { samples, windowMs } = samplesOf(recording, from, to);
   const groups = [...new Set(samples.flatMap((sample) => [...sample.groups.keys()]))].sort();
   if (groups.length === 0) return null;
-  // The step of a rollout has two entries with one revision. The later one has the weights.
-  const marks = all.filter(({ time, change }, index) =>
-    time >= from && (change.before || change.revision !== all[index + 1]?.change.revision));
+  // A rollout step records two entries at the same revision. Keep the one with the weights.
+  const marks = all.filter(
+    ({ time, change }, index) =>
+      time >= from && (change.before || change.revision !== all[index + 1]?.change.revision),
+  );
   /** @type {Scene} */
-  const scene = { service, from, to, samples, shown: nearest(samples, cursor ?? to), groups, marks };
+  const scene = {
+    service,
+    from,
+    to,
+    samples,
+    shown: nearest(samples, cursor ?? to),
+    groups,
+    marks,
+  };
   const overlay = [
-    since > from && band(scene, from, samples[0].time, 'No record'),
-    to - until > DELAY_MS && band(scene, until, to, 'No record'),
+    since > from && band(scene, from, samples[0].time, 'No data'),
+    to - until > DELAY_MS && band(scene, until, to, 'No data'),
     partialSpans(samples).map(([start, end]) => band(scene, start, end, 'Incomplete')),
     marks.map(({ time }) => h('span.mark', { style: { left: place(scene, time) } })),
     cursor !== undefined && h('span.cursor', { style: { left: place(scene, scene.shown.time) } }),
   ];
   return [
-    h('div.charts', cursorControl(scene),
-      failuresChart(scene, [overlay, markLabels(scene)]), requestsChart(scene, overlay), latencyChart(scene, overlay),
-      timeAxis(scene)),
+    h(
+      'div.charts',
+      cursorControl(scene),
+      errorRateChart(scene, [overlay, markLabels(scene)]),
+      requestsChart(scene, overlay),
+      latencyChart(scene, overlay),
+      timeAxis(scene),
+    ),
     h('p.caption', {}, caption(scene, windowMs)),
   ];
 }
 
 /** @type {(samples: Sample[], time: number) => Sample} */
 function nearest(samples, time) {
-  return samples.reduce((best, sample) => (Math.abs(sample.time - time) < Math.abs(best.time - time) ? sample : best));
+  return samples.reduce((best, sample) =>
+    Math.abs(sample.time - time) < Math.abs(best.time - time) ? sample : best,
+  );
 }
 
 /** @type {(scene: Scene, time: number) => number} */
@@ -106,15 +139,21 @@ const position = ({ from, to }, time) => Math.min(1, Math.max(0, (time - from) /
 const place = (scene, time) => `${position(scene, time) * 100}%`;
 
 /** @type {(scene: Scene, start: number, end: number) => Record<string, string>} */
-const span = (scene, start, end) => ({ left: place(scene, start), right: `calc(100% - ${place(scene, end)})` });
+const span = (scene, start, end) => ({
+  left: place(scene, start),
+  right: `calc(100% - ${place(scene, end)})`,
+});
 
 /** @type {(scene: Scene, start: number, end: number, text: string) => Child} */
 function band(scene, start, end, text) {
-  return end > Math.max(start, scene.from) && h('span.band', { style: span(scene, start, end) }, h('span', {}, text));
+  return (
+    end > Math.max(start, scene.from) &&
+    h('span.band', { style: span(scene, start, end) }, h('span', {}, text))
+  );
 }
 
 /**
- * The times for which the calls of some replica are missing.
+ * Returns the time ranges in which a replica's data is missing.
  * @param {Sample[]} samples
  */
 function partialSpans(samples) {
@@ -129,14 +168,18 @@ function partialSpans(samples) {
 }
 
 /**
- * Each label has the room up to the next mark.
+ * Renders change labels, each extending at most to the next marker.
  * @param {Scene} scene
  */
 function markLabels(scene) {
   return scene.marks.map(({ time, change }, index) => {
     const next = scene.marks[index + 1];
     const style = next ? span(scene, time, next.time) : { left: place(scene, time) };
-    return h('span.mark-label', { style, title: changeText(change) }, h('span', {}, shortChangeText(change)));
+    return h(
+      'span.mark-label',
+      { style, title: changeText(change) },
+      h('span', {}, shortChangeText(change)),
+    );
   });
 }
 
@@ -147,7 +190,7 @@ const valuesOf = (sample, group) => sample.groups.get(group) ?? NO_REQUESTS;
 function lines({ service, groups, samples }, field, style = '') {
   return groups.map((group) => ({
     key: `${group} ${field}`,
-    style: `${colour(service, group)} ${style}`,
+    style: `${color(service, group)} ${style}`,
     values: samples.map((sample) => valuesOf(sample, group)[field]),
   }));
 }
@@ -158,8 +201,10 @@ function requestsChart(scene, overlay) {
   const stacked = lines(scene, 'rate').map((curve) => {
     const [base, rates] = [sums, curve.values];
     sums = base.map((low, index) => low + (rates[index] ?? 0));
-    // A group without calls has no line, because it would hide that of the group below.
-    const values = sums.map((sum, index) => (rates[index - 1] || rates[index] || rates[index + 1] ? sum : null));
+    // Omit an idle group's line, which would cover the one below it.
+    const values = sums.map((sum, index) =>
+      rates[index - 1] || rates[index] || rates[index + 1] ? sum : null,
+    );
     return { ...curve, base, values };
   });
   const drawing = plot(positions(scene), stacked, { least: 1, format: perSecond }, overlay);
@@ -167,16 +212,27 @@ function requestsChart(scene, overlay) {
 }
 
 /** @type {(scene: Scene, overlay: Child) => Child} */
-function failuresChart(scene, overlay) {
-  const drawing = plot(positions(scene), lines(scene, 'failed'), { least: 0.01, most: 1, format: percent }, overlay);
-  return chart(scene, 'Failed', '', ({ failed }) => percent(failed), drawing);
+function errorRateChart(scene, overlay) {
+  const drawing = plot(
+    positions(scene),
+    lines(scene, 'failed'),
+    { least: 0.01, most: 1, format: percent },
+    overlay,
+  );
+  return chart(scene, 'Error rate', '', ({ failed }) => percent(failed), drawing);
 }
 
 /** @type {(scene: Scene, overlay: Child) => Child} */
 function latencyChart(scene, overlay) {
   const curves = [...lines(scene, 'p99', 'dashed'), ...lines(scene, 'p50')];
   const drawing = plot(positions(scene), curves, { least: 1, format: latency }, overlay);
-  return chart(scene, 'Latency', 'p50, and p99 dashed', ({ p50, p99 }) => `${latency(p50)} / ${latency(p99)}`, drawing);
+  return chart(
+    scene,
+    'Latency',
+    'p50 solid, p99 dashed',
+    ({ p50, p99 }) => `${latency(p50)} / ${latency(p99)}`,
+    drawing,
+  );
 }
 
 /** @param {Scene} scene */
@@ -185,18 +241,34 @@ const positions = (scene) => scene.samples.map((sample) => position(scene, sampl
 /** @type {(scene: Scene, title: string, note: string, readout: (values: Values) => string, drawing: Child) => Child} */
 function chart({ service, groups, shown }, title, note, readout, drawing) {
   const legend = groups.map((group) =>
-    h('span', { key: group }, groupName(service, group), ' ', h('b', {}, readout(valuesOf(shown, group)))));
-  return h('div.chart', {},
-    h('div.chart-head', {}, h('span.chart-title', {}, h('b', {}, title), ' ', note), legend), drawing);
+    h(
+      'span',
+      { key: group },
+      groupName(service, group),
+      ' ',
+      h('b', {}, readout(valuesOf(shown, group))),
+    ),
+  );
+  return h(
+    'div.chart',
+    {},
+    h('div.chart-head', {}, h('span.chart-title', {}, h('b', {}, title), ' ', note), legend),
+    drawing,
+  );
 }
 
 /** @param {Scene} scene */
 function timeAxis(scene) {
-  const seconds = TICK_SECONDS.find((length) => (scene.to - scene.from) / (length * 1000) <= TICKS_MAX) ?? 900;
+  const seconds =
+    TICK_SECONDS.find((length) => (scene.to - scene.from) / (length * 1000) <= TICKS_MAX) ?? 900;
   const step = seconds * 1000;
   const ticks = [];
   for (let time = Math.ceil(scene.from / step) * step; time <= scene.to; time += step) {
-    const attributes = { key: time, class: (time / step) % 2 && 'minor', style: { left: place(scene, time) } };
+    const attributes = {
+      key: time,
+      class: (time / step) % 2 && 'minor',
+      style: { left: place(scene, time) },
+    };
     ticks.push(h('span', attributes, timeOfDay(time).slice(0, seconds < 60 ? 8 : 5)));
   }
   return h('div.time-axis', {}, ticks);
@@ -207,13 +279,15 @@ function caption({ shown, samples, marks }, windowMs) {
   const near = marks.filter(({ time }) => cursor !== undefined && nearest(samples, time) === shown);
   return [
     `Values at ${timeOfDay(shown.time)}, averaged over ${duration(windowMs)}`,
-    shown.isPartial && 'The calls of a replica are missing',
+    shown.isPartial && 'Data from a replica is missing',
     ...near.map(({ change }) => changeText(change)),
-  ].filter(Boolean).join(' · ');
+  ]
+    .filter(Boolean)
+    .join(' · ');
 }
 
 /**
- * The attributes that let the pointer and the keyboard move the cursor.
+ * Returns the attributes for pointer and keyboard control of the cursor.
  * @param {Scene} scene
  */
 function cursorControl({ from, to, samples, shown, groups }) {
@@ -223,23 +297,26 @@ function cursorControl({ from, to, samples, shown, groups }) {
   };
   const spoken = groups.map((group) => {
     const { rate, failed, p50 } = valuesOf(shown, group);
-    return `${group || 'no instance'}: ${perSecond(rate)}, ${percent(failed)} failed, p50 ${latency(p50)}`;
+    return `${group || 'no instance'}: ${perSecond(rate)}, ${percent(failed)} errors, p50 ${latency(p50)}`;
   });
-  const point = (/** @type {PointerEvent & {currentTarget: Element}} */ { currentTarget, clientX }) => {
+  const point = (
+    /** @type {PointerEvent & {currentTarget: Element}} */ { currentTarget, clientX },
+  ) => {
     const box = (currentTarget.querySelector('.plot') ?? currentTarget).getBoundingClientRect();
     move(from + ((clientX - box.left) / box.width) * (to - from));
   };
   return {
     role: 'slider',
     tabindex: 0,
-    'aria-label': 'Time of the values',
+    'aria-label': 'Chart time cursor',
     'aria-valuemin': 0,
     'aria-valuemax': samples.length - 1,
     'aria-valuenow': samples.indexOf(shown),
     'aria-valuetext': [timeOfDay(shown.time), ...spoken].join('. '),
     onpointermove: point,
     onpointerdown: point,
-    onpointerleave: (/** @type {PointerEvent} */ event) => event.pointerType === 'mouse' && move(undefined),
+    onpointerleave: (/** @type {PointerEvent} */ event) =>
+      event.pointerType === 'mouse' && move(undefined),
     onblur: () => move(undefined),
     onkeydown: (/** @type {KeyboardEvent} */ event) => {
       const [index, last] = [samples.indexOf(nearest(samples, cursor ?? to)), samples.length - 1];

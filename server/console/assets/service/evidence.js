@@ -1,14 +1,24 @@
-// The rollout of a service: its steps, its signals, and its buttons.
+// The rollout card: progress, canary analysis results and controls.
 
 /** @import { Child } from '../dom.js' */
 /** @import { Metric, SignalResult, Rollout } from 'trimtab-api' */
-import { steering } from '../actions.js';
+import { rolloutActions } from '../actions.js';
 import { actionButton, prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
-import { NOTHING, author, bytes, count, duration, label, latency, percent, share } from '../format.js';
+import {
+  author,
+  bytes,
+  count,
+  duration,
+  label,
+  latency,
+  NO_VALUE,
+  percent,
+  share,
+} from '../format.js';
 import { groupName } from '../groups.js';
 import { ago, badge, card, notice } from '../parts.js';
-import { hasWorseSignal, isBake, isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
+import { hasFailedSignal, isBake, isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
 
 /** @type {Record<string, import('../parts.js').Tone>} */
 const TONES = { pass: 'good', inconclusive: 'warn', fail: 'bad' };
@@ -16,33 +26,67 @@ const TONES = { pass: 'good', inconclusive: 'warn', fail: 'bad' };
 /** @type {Record<string, (value: number) => string>} */
 const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
 
-/** @type {(rollout: Rollout, isServiceFaulty: boolean) => import('../dom.js').Child} */
-export function rolloutCard(rollout, isServiceFaulty) {
+/** @type {(rollout: Rollout, isServiceUnhealthy: boolean) => import('../dom.js').Child} */
+export function rolloutCard(rollout, isServiceUnhealthy) {
   const [{ analysis, can_roll_back, controls }] = rollout.targets;
   const by = author(rollout);
-  return card(isBake(rollout) ? 'Bake' : 'Rollout', rolloutBadge(rollout, isServiceFaulty), h('div.card-body', {},
-    h('div', {},
-      h('p.rollout-state', {}, rolloutState(rollout)),
-      h('p.muted', {},
-        'Started ', ago(rollout.started_at), by && ` by ${by}`, rollout.reason && `: ${rollout.reason}`)),
-    steps(rollout),
-    // The buttons are above the texts that come and go, so that they stay in their place.
-    h('div.actions', {}, buttons(rollout)),
-    comparison(rollout),
-    isLive(rollout) && rollout.step !== null && !hasWorseSignal(rollout) && evidence(rollout),
-    rollout.message && h('p', {}, prose(rollout.message)),
-    isLive(rollout) && analysis?.control_problem && notice('warn', `A rollback may do harm: ${analysis.control_problem}.`),
-    isLive(rollout) && !can_roll_back &&
-      notice('warn', `${controls.join(' + ')} cannot take all calls back: too few instances are ready.`),
-    rollout.check_output && h('details', {}, h('summary', {}, 'Output of the last --check'), h('pre.output', {}, rollout.check_output)),
-    rollout.can_step_back && h('p', {}, 'It steps back if the whole service gets worse within an hour, and before the teardown.'),
-    rollout.teardown_in_ms !== null && h('p', {}, `The control is torn down in ${duration(rollout.teardown_in_ms)}.`),
-    warnings(rollout.warnings)));
+  return card(
+    isBake(rollout) ? 'Bake' : 'Rollout',
+    rolloutBadge(rollout, isServiceUnhealthy),
+    h(
+      'div.card-body',
+      {},
+      h(
+        'div',
+        {},
+        h('p.rollout-state', {}, rolloutState(rollout)),
+        h(
+          'p.muted',
+          {},
+          'Started ',
+          ago(rollout.started_at),
+          by && ` by ${by}`,
+          rollout.reason && `: ${rollout.reason}`,
+        ),
+      ),
+      steps(rollout),
+      // Keep the buttons above conditional content so that they don't move.
+      h('div.actions', {}, buttons(rollout)),
+      comparison(rollout),
+      isLive(rollout) && rollout.step !== null && !hasFailedSignal(rollout) && evidence(rollout),
+      rollout.message && h('p', {}, prose(rollout.message)),
+      isLive(rollout) &&
+        analysis?.control_problem &&
+        notice('warn', `Rolling back may be unsafe: ${analysis.control_problem}.`),
+      isLive(rollout) &&
+        !can_roll_back &&
+        notice(
+          'warn',
+          `Too few instances are ready in ${controls.join(' + ')} to handle a full rollback.`,
+        ),
+      rollout.check_output &&
+        h(
+          'details',
+          {},
+          h('summary', {}, 'Latest --check output'),
+          h('pre.output', {}, rollout.check_output),
+        ),
+      rollout.can_step_back &&
+        h(
+          'p',
+          {},
+          'Until teardown, the rollout will step back if the whole service degrades within an hour.',
+        ),
+      rollout.teardown_in_ms !== null &&
+        h('p', {}, `The control will be torn down in ${duration(rollout.teardown_in_ms)}.`),
+      warnings(rollout.warnings),
+    ),
+  );
 }
 
 /** @param {Rollout} rollout */
 function buttons(rollout) {
-  const { pause, resume, promote, abort } = steering(rollout);
+  const { pause, resume, promote, abort } = rolloutActions(rollout);
   /** @type {Record<string, (typeof pause)[]>} */
   const byState = {
     starting: [abort],
@@ -51,19 +95,33 @@ function buttons(rollout) {
     paused: [resume, promote, abort],
     completed: rollout.targets[0].can_roll_back ? [abort] : [],
   };
-  return byState[rollout.state]?.map((action) => actionButton(action, action === abort ? 'caution' : ''));
+  return byState[rollout.state]?.map((action) =>
+    actionButton(action, action === abort ? 'caution' : ''),
+  );
 }
 
 /** @param {Rollout} rollout */
 function evidence({ evidence_percent: against, targets, plan }) {
   // 0% would look like a good result.
   if (against === 0 && !targets[0].analysis?.canary_requests) {
-    return h('p.muted', {}, 'No evidence yet: no call to the canary was judged in this step.');
+    return h('p.muted', {}, 'No canary requests have been analyzed in this step yet.');
   }
-  return h('div.evidence', {},
-    h('p', {}, h('span', {}, `Evidence that ${targets[0].canary} fails more`), h('strong', {}, `${against}%`)),
+  return h(
+    'div.evidence',
+    {},
+    h(
+      'p',
+      {},
+      h('span', {}, `Evidence of a higher error rate in ${targets[0].canary}`),
+      h('strong', {}, `${against}%`),
+    ),
     h('span.meter', { style: { '--filled': `${against}%` } }),
-    h('p.muted', {}, `At 100% it is ${plan?.report_only ? 'held, because of --report-only' : 'rolled back'}.`));
+    h(
+      'p.muted',
+      {},
+      `At 100%, the rollout is ${plan?.report_only ? 'held (--report-only)' : 'rolled back'}.`,
+    ),
+  );
 }
 
 /** @param {Rollout} rollout */
@@ -71,45 +129,88 @@ function comparison({ targets: [{ service, canary, controls, analysis }], messag
   if (!analysis) return null;
   const step = `At ${share(analysis.basis_points)}`;
   const releases = [groupName(service, canary), controls.map((name) => groupName(service, name))];
-  // The values of the whole service belong to no release, so they have columns of their own.
+  // Service-wide metrics aren't tied to a release, so they get a separate table.
   const tables = (/** @type {SignalResult[]} */ signals) => [
-    signalTable('Canary and control', [step, ...releases], signals.filter(({ name }) => name !== 'service'), message),
-    signalTable('Service and baseline', [step, 'All calls', 'Baseline'], signals.filter(({ name }) => name === 'service'), message),
+    signalTable(
+      'Canary and control',
+      [step, ...releases],
+      signals.filter(({ name }) => name !== 'service'),
+      message,
+    ),
+    signalTable(
+      'Service and baseline',
+      [step, 'All traffic', 'Baseline'],
+      signals.filter(({ name }) => name === 'service'),
+      message,
+    ),
   ];
 
-  const withVerdict = (/** @type {string} */ wanted) => analysis.signals.filter(({ verdict }) => verdict === wanted);
-  const [passed, unjudged] = [withVerdict('pass'), withVerdict('skipped')];
-  const settled = [...passed, ...unjudged];
-  const names = (/** @type {SignalResult[]} */ signals) => signals.map(({ name }) => name).join(', ');
-  return h('div', {},
+  const withVerdict = (/** @type {string} */ wanted) =>
+    analysis.signals.filter(({ verdict }) => verdict === wanted);
+  const [passed, skipped] = [withVerdict('pass'), withVerdict('skipped')];
+  const settled = [...passed, ...skipped];
+  const names = (/** @type {SignalResult[]} */ signals) =>
+    signals.map(({ name }) => name).join(', ');
+  return h(
+    'div',
+    {},
     tables(analysis.signals.filter((signal) => !settled.includes(signal))),
-    passed.length > 0 && h('p', {}, `Passes: ${names(passed)}`),
-    unjudged.length > 0 && h('p.muted', {}, `Not judged: ${names(unjudged)}`),
-    settled.length > 0 && h('details', { key: 'settled' }, h('summary', {}, 'Their values'), tables(settled)));
+    passed.length > 0 && h('p', {}, `Passed: ${names(passed)}`),
+    skipped.length > 0 && h('p.muted', {}, `Skipped: ${names(skipped)}`),
+    settled.length > 0 &&
+      h('details', { key: 'settled' }, h('summary', {}, 'Signal details'), tables(settled)),
+  );
 }
 
 /** @type {(name: string, headings: Child[], signals: SignalResult[], shown: string) => Child} */
 function signalTable(name, headings, signals, shown) {
-  return signals.length > 0 && h('table.comparison', { key: name, 'aria-label': name },
-    h('thead', {}, h('tr', {}, [...headings, 'Threshold'].map((heading) => h('th', { scope: 'col' }, heading)))),
-    signals.map((signal) => signalRows(signal, shown)));
+  return (
+    signals.length > 0 &&
+    h(
+      'table.comparison',
+      { key: name, 'aria-label': name },
+      h(
+        'thead',
+        {},
+        h(
+          'tr',
+          {},
+          [...headings, 'Threshold'].map((heading) => h('th', { scope: 'col' }, heading)),
+        ),
+      ),
+      signals.map((signal) => signalRows(signal, shown)),
+    )
+  );
 }
 
 /** @type {(signal: SignalResult, shown: string) => Child} */
 function signalRows({ name, verdict, message, metrics }, shown) {
-  return h('tbody', { key: name },
-    h('tr.check', {},
+  return h(
+    'tbody',
+    { key: name },
+    h(
+      'tr.check',
+      {},
       h('th', { scope: 'rowgroup' }, label(name)),
-      h('td', { colspan: '3' }, badge(TONES[verdict] ?? 'plain', label(verdict)))),
+      h('td', { colspan: '3' }, badge(TONES[verdict] ?? 'plain', label(verdict))),
+    ),
     metrics.map(metricRow),
-    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message))));
+    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message))),
+  );
 }
 
 /** @param {Metric} metric */
 function metricRow({ name, unit, canary, control, threshold, exceeds_threshold: isOver }) {
-  const [own, ...others] = [canary, control, threshold].map((value) => (value === null ? NOTHING : UNITS[unit]?.(value) ?? value.toFixed(value > 0 && value < 0.01 ? 6 : 3)));
-  return h('tr', { key: name },
-    h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' beyond the threshold')),
+  const [own, ...others] = [canary, control, threshold].map((value) =>
+    value === null
+      ? NO_VALUE
+      : (UNITS[unit]?.(value) ?? value.toFixed(value > 0 && value < 0.01 ? 6 : 3)),
+  );
+  return h(
+    'tr',
+    { key: name },
+    h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' exceeds threshold')),
     h('td', { class: isOver && 'over' }, own),
-    others.map((value) => h('td', {}, value)));
+    others.map((value) => h('td', {}, value)),
+  );
 }

@@ -1,4 +1,4 @@
-// The tab with the changes of a service, merged with the events of its instances and alarms.
+// The History tab: route changes merged with instance and alarm events.
 
 /** @import { Child } from '../dom.js' */
 /** @import { Tone } from '../parts.js' */
@@ -13,11 +13,11 @@ import { Polled } from '../polled.js';
 
 /** @type {Record<string, [Tone, string]>} */
 const EVENTS = {
-  joined: ['plain', 'Joined'],
-  suspect: ['warn', 'Stopped its keepalives'],
-  revived: ['plain', 'Sends keepalives again'],
+  joined: ['plain', 'Registered'],
+  suspect: ['warn', 'Missed keepalives'],
+  revived: ['plain', 'Keepalives resumed'],
   draining: ['plain', 'Draining'],
-  undrained: ['plain', 'No longer draining'],
+  undrained: ['plain', 'Undrained'],
   removed: ['plain', 'Removed'],
   alarm_firing: ['bad', 'Alarm firing'],
   alarm_resolved: ['good', 'Alarm resolved'],
@@ -25,7 +25,7 @@ const EVENTS = {
 
 /**
  * @param {string} service
- * @param {Polled<HistoryResponse>} history The page polls it, because the charts need it too.
+ * @param {Polled<HistoryResponse>} history Polled by the page, which shares it with the charts.
  */
 export function historyTab(service, history) {
   /** @type {Polled<Timeline>} */
@@ -33,12 +33,20 @@ export function historyTab(service, history) {
   return () => {
     const changes = history.value?.changes.map(changeEntry) ?? [];
     const events = timeline.poll()?.entries.map(eventEntry) ?? [];
-    // Times in RFC 3339 with equal precision have the order of their texts.
-    const entries = [...changes, ...events].sort((a, b) => Number(a.at < b.at) - Number(a.at > b.at));
+    // RFC 3339 timestamps of equal precision sort lexicographically.
+    const entries = [...changes, ...events].sort(
+      (a, b) => Number(a.at < b.at) - Number(a.at > b.at),
+    );
     return [
-      loadingState('the history', history) || loadingState('the events', timeline),
-      entries.length > 0 ? h('ol.history', {}, entries.map(item)) : history.value && empty('No changes yet'),
-      h('p.caption', {}, 'The replica keeps the last 100 events of instances and alarms in memory, from its start on.'),
+      loadingState('history', history) || loadingState('events', timeline),
+      entries.length > 0
+        ? h('ol.history', {}, entries.map(item))
+        : history.value && empty('No changes yet'),
+      h(
+        'p.caption',
+        {},
+        'The last 100 instance and alarm events are kept in memory until the replica restarts.',
+      ),
     ];
   };
 }
@@ -54,12 +62,15 @@ function subjectOf({ subject, before, after, kind }) {
 export const changeText = (change) => `${label(change.kind)}: ${subjectOf(change)}`;
 
 /**
- * A label for a chart, such as "v42 25%". The chart leaves the group out if there is little room.
+ * Returns a chart label such as "v42 25%". The group is hidden when space is tight.
  * @param {RouteChange} change
  */
 export function shortChangeText({ kind, before, after, subject }) {
-  const raised = Object.entries(after?.weights ?? {}).find(([group, weight]) => weight > (before?.weights[group] ?? 0));
-  if (before && raised && kind !== 'rollback') return [h('span', {}, `${raised[0]} `), share(raised[1])];
+  const raised = Object.entries(after?.weights ?? {}).find(
+    ([group, weight]) => weight > (before?.weights[group] ?? 0),
+  );
+  if (before && raised && kind !== 'rollback')
+    return [h('span', {}, `${raised[0]} `), share(raised[1])];
   return kind === 'rollout' && subject ? subject : label(kind);
 }
 
@@ -74,7 +85,11 @@ function changeEntry(change) {
     at: change.at ?? '',
     tone: 'info',
     text: [h('strong', {}, label(change.kind)), ' ', subjectOf(change)],
-    detail: [`Revision ${change.revision}`, by && ` by ${by}`, change.reason && `: ${change.reason}`],
+    detail: [
+      `Revision ${change.revision}`,
+      by && ` by ${by}`,
+      change.reason && `: ${change.reason}`,
+    ],
   };
 }
 
@@ -84,14 +99,22 @@ function changeEntry(change) {
  */
 function eventEntry({ at, kind, subject }) {
   const [tone, text] = EVENTS[kind] ?? ['plain', label(kind)];
-  return { key: `${at} ${kind} ${subject}`, at: at ?? '', tone, text: [h('span.muted', {}, text), ' ', subject] };
+  return {
+    key: `${at} ${kind} ${subject}`,
+    at: at ?? '',
+    tone,
+    text: [h('span.muted', {}, text), ' ', subject],
+  };
 }
 
 /** @param {Entry} entry */
 function item({ key, at, tone, text, detail }) {
-  return h('li', { key, class: tone },
+  return h(
+    'li',
+    { key, class: tone },
     h('span.muted', {}, at && timeOfDay(Date.parse(at))),
     icon(tone),
     h('div', {}, h('p', {}, text), detail && h('p.detail', {}, detail)),
-    h('span.muted.age', {}, ago(at)));
+    h('span.muted.age', {}, ago(at)),
+  );
 }

@@ -1,4 +1,4 @@
-// The tab with the instances of a service.
+// The Instances tab.
 
 /** @import { Child } from '../dom.js' */
 /** @import { Tone } from '../parts.js' */
@@ -7,7 +7,7 @@ import { drain, undrain } from '../actions.js';
 import { get, servicePath } from '../api.js';
 import { actionButton } from '../dialog.js';
 import { h } from '../dom.js';
-import { NOTHING, author, count, label } from '../format.js';
+import { author, count, label, NO_VALUE } from '../format.js';
 import { groupName } from '../groups.js';
 import { ago, badge, empty, loadingState, pager, searchField, table } from '../parts.js';
 import { Polled } from '../polled.js';
@@ -16,8 +16,17 @@ import { byName, sortingBy } from '../sorting.js';
 import { links } from './links.js';
 
 const PAGE_SIZE = 25;
-const COLUMNS = ['Instance', 'Group', 'Status', 'Address', 'Zone', '>Capacity', '>Failed calls', '>Action'];
-/** @type {Record<string, Tone>} The most urgent status first. */
+const COLUMNS = [
+  'Instance',
+  'Group',
+  'Status',
+  'Address',
+  'Zone',
+  '>Capacity',
+  '>Errors',
+  '>Action',
+];
+/** @type {Record<string, Tone>} Ordered by decreasing urgency. */
 const TONES = { suspect: 'bad', draining: 'warn', starting: 'info', ready: 'good' };
 const SORTING = sortingBy({
   Instance: (/** @type {InstanceDetail} */ { id }) => id,
@@ -26,7 +35,7 @@ const SORTING = sortingBy({
   Address: ({ address }) => address,
   Zone: ({ zone }) => zone,
   Capacity: ({ capacity, capacity_override }) => capacity_override ?? capacity,
-  'Failed calls': ({ errors }) => errors,
+  Errors: ({ errors }) => errors,
 });
 
 /** @param {string} service */
@@ -40,19 +49,37 @@ export function instancesTab(service) {
     redraw();
   };
   return (/** @type {DescribeResponse} */ status) => {
-    // The event stream has only the first instances of a large service.
-    const isCut = status.instances.length < (status.totals?.instances ?? 0);
-    const all = (isCut && complete.poll(status.route_revision + status.drained.length)?.instances) || status.instances;
-    const found = sorted(status, all.filter((instance) => matches(instance, filter.trim().toLowerCase())));
-    const rows = [...found.map((instance) => () => row(status, instance)), ...absentRows(status, filter.trim())];
-    if (rows.length === 0 && !filter) return empty('No instances', h('p', {}, 'No process is registered for it.'));
+    // The event stream truncates the instance list for large services.
+    const isTruncated = status.instances.length < (status.totals?.instances ?? 0);
+    const all =
+      (isTruncated && complete.poll(status.route_revision + status.drained.length)?.instances) ||
+      status.instances;
+    const found = sorted(
+      status,
+      all.filter((instance) => matches(instance, filter.trim().toLowerCase())),
+    );
+    const rows = [
+      ...found.map((instance) => () => row(status, instance)),
+      ...absentRows(status, filter.trim()),
+    ];
+    if (rows.length === 0 && !filter)
+      return empty('No instances', h('p', {}, 'Instances appear here when they register.'));
     if (offset >= rows.length) offset = 0;
     return [
-      h('div.toolbar', {}, searchField('Filter instances', filter, (text) => show(text, 0))),
-      isCut && loadingState('all instances', complete),
+      h(
+        'div.toolbar',
+        {},
+        searchField('Filter instances', filter, (text) => show(text, 0)),
+      ),
+      isTruncated && loadingState('all instances', complete),
       rows.length > 0
-        ? table('Instances', COLUMNS, rows.slice(offset, offset + PAGE_SIZE).map((make) => make()), SORTING)
-        : empty('No instance matches the filter'),
+        ? table(
+            'Instances',
+            COLUMNS,
+            rows.slice(offset, offset + PAGE_SIZE).map((make) => make()),
+            SORTING,
+          )
+        : empty('No matching instances'),
       pager({ offset, size: PAGE_SIZE, total: rows.length }, (first) => show(filter, first)),
     ];
   };
@@ -60,21 +87,31 @@ export function instancesTab(service) {
 
 /** @type {(instance: InstanceDetail, text: string) => boolean} */
 function matches({ id, group, status, address, zone, metadata }, text) {
-  return !text || [id, group, status, address, zone, ...pairs(metadata)].join(' ').toLowerCase().includes(text);
+  return (
+    !text ||
+    [id, group, status, address, zone, ...pairs(metadata)].join(' ').toLowerCase().includes(text)
+  );
 }
 
 /** @param {InstanceDetail['metadata']} metadata */
-const pairs = (metadata) => Object.entries(metadata).map(([key, value]) => `${key}=${value}`).sort();
+const pairs = (metadata) =>
+  Object.entries(metadata)
+    .map(([key, value]) => `${key}=${value}`)
+    .sort();
 
 /**
- * By default, problems come first. The number of failed calls is not used, because the rows would move each second.
+ * Sorts unhealthy instances first by default. Ignores error counts, which would reorder the rows
+ * every second.
  * @type {(status: DescribeResponse, instances: InstanceDetail[]) => InstanceDetail[]}
  */
 function sorted({ alarms }, instances) {
   const failing = alarms.map(({ action }) => action?.kind === 'drain' && action.target);
   const order = Object.keys(TONES);
-  const rank = (/** @type {InstanceDetail} */ { id, status }) => (failing.includes(id) ? -1 : order.indexOf(status));
-  return SORTING.sorted(instances.sort((a, b) => rank(a) - rank(b) || byName(a.group, b.group) || byName(a.id, b.id)));
+  const rank = (/** @type {InstanceDetail} */ { id, status }) =>
+    failing.includes(id) ? -1 : order.indexOf(status);
+  return SORTING.sorted(
+    instances.sort((a, b) => rank(a) - rank(b) || byName(a.group, b.group) || byName(a.id, b.id)),
+  );
 }
 
 /** @type {(status: DescribeResponse, instance: InstanceDetail) => {key: string, cells: Child[]}} */
@@ -90,27 +127,39 @@ function row(status, instance) {
         h('p.detail', {}, pairs(instance.metadata).join(', ')),
       ],
       groupName(status.service, group),
-      [badge(TONES[instance.status] ?? 'plain', label(instance.status)), notReadyNote(instance), drainNote(status, id)],
+      [
+        badge(TONES[instance.status] ?? 'plain', label(instance.status)),
+        notReadyNote(instance),
+        drainNote(status, id),
+      ],
       h('code', {}, instance.address),
-      instance.zone || NOTHING,
+      instance.zone || NO_VALUE,
       count(instance.capacity_override ?? instance.capacity),
-      hasRequests ? h('span', { class: errors > 0 && 'over' }, count(errors)) : NOTHING,
+      hasRequests ? h('span', { class: errors > 0 && 'over' }, count(errors)) : NO_VALUE,
       actionButton((instance.drained_by_operator ? undrain : drain)(status.service, id), 'small'),
     ],
   };
 }
 
 /**
- * A drain stays in effect while its instance is not registered.
+ * Returns rows for drained instances that aren't registered, since their drains still apply.
  * @param {DescribeResponse} status
  * @param {string} text
  */
 function absentRows(status, text) {
-  const absent = status.drained.filter((entry) => !entry.is_registered && entry.instance_id.includes(text));
+  const absent = status.drained.filter(
+    (entry) => !entry.is_registered && entry.instance_id.includes(text),
+  );
   return absent.map(({ instance_id: id }) => () => ({
     key: id,
     cells: [
-      id, NOTHING, [badge('plain', 'Not registered'), drainNote(status, id)], NOTHING, NOTHING, NOTHING, NOTHING,
+      id,
+      NO_VALUE,
+      [badge('plain', 'Not registered'), drainNote(status, id)],
+      NO_VALUE,
+      NO_VALUE,
+      NO_VALUE,
+      NO_VALUE,
       actionButton(undrain(status.service, id), 'small'),
     ],
   }));
@@ -120,10 +169,23 @@ function absentRows(status, text) {
 function drainNote({ drained }, id) {
   const entry = drained.find((candidate) => candidate.instance_id === id);
   const by = entry && author(entry);
-  return entry && h('p.detail', {}, 'Drained ', ago(entry.at), by && ` by ${by}`, entry.reason && `: ${entry.reason}`);
+  return (
+    entry &&
+    h(
+      'p.detail',
+      {},
+      'Drained ',
+      ago(entry.at),
+      by && ` by ${by}`,
+      entry.reason && `: ${entry.reason}`,
+    )
+  );
 }
 
 /** @param {InstanceDetail} instance */
 function notReadyNote({ not_ready_since: since, not_ready_reason: reason }) {
-  return (since || reason) && h('p.detail', {}, since && ['Not ready since ', ago(since), reason && ': '], reason);
+  return (
+    (since || reason) &&
+    h('p.detail', {}, since && ['Not ready since ', ago(since), reason && ': '], reason)
+  );
 }

@@ -1,15 +1,15 @@
-// The page of one service: alarms, groups, charts, the rollout, and the tabs with details.
+// The service page: alarms, traffic, charts, rollout status and detail tabs.
 
 /** @import { Child } from '../dom.js' */
 /** @import { Page } from '../frame.js' */
 /** @import { CallerList, DescribeResponse, HistoryResponse, ServiceMap } from 'trimtab-api' */
 import { parameter, setParameters } from '../address.js';
 import { alarmList, healthBadge } from '../alarms.js';
-import { ROOT, get, servicePath } from '../api.js';
+import { get, ROOT, servicePath } from '../api.js';
 import { prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
 import { count, percent, rate, ratio } from '../format.js';
-import { assignColours } from '../groups.js';
+import { assignColors } from '../groups.js';
 import { empty, facts, notice } from '../parts.js';
 import { Polled } from '../polled.js';
 import { isLive } from '../rollout.js';
@@ -41,19 +41,32 @@ export function servicePage(service) {
   /** @type {Polled<ServiceMap>} */
   const map = new Polled(2000, () => get(`/map?service=${encodeURIComponent(service)}`));
   const charts = chartsCard(service);
-  const [instances, callers, events] = [instancesTab(service), callersTab(list), historyTab(service, history)];
+  const [instances, callers, events] = [
+    instancesTab(service),
+    callersTab(list),
+    historyTab(service, history),
+  ];
 
   /** @param {DescribeResponse} status */
   const content = (status) => {
-    assignColours(status);
+    assignColors(status);
     const changes = history.poll(`${status.revision} ${status.rollout?.state}`)?.changes ?? [];
     const traffic = h('div', { key: 'traffic' }, trafficCard(status, changes));
-    const evidence = h('div.beside', { key: 'evidence' }, status.rollout && rolloutCard(status.rollout, status.alarms.length > 0), charts(changes));
+    const evidence = h(
+      'div.beside',
+      { key: 'evidence' },
+      status.rollout && rolloutCard(status.rollout, status.alarms.length > 0),
+      charts(changes),
+    );
     return [
       status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
       warnings(status.warnings),
-      status.totals?.is_scraped && notice('info', 'Callers report nothing, so these calls are from the metrics of the instances.'),
-      // During a rollout, its verdict and the chart of failures belong on the first screen.
+      status.totals?.is_scraped &&
+        notice(
+          'info',
+          'No callers are reporting load, so traffic data comes from instance metrics.',
+        ),
+      // During a rollout, keep the analysis and error rate chart above the fold.
       status.rollout && isLive(status.rollout) ? [evidence, traffic] : [traffic, evidence],
       tabs(status, [
         { id: 'instances', name: 'Instances', total: status.totals?.instances, view: instances },
@@ -68,8 +81,16 @@ export function servicePage(service) {
   const view = () => [
     head(service, stream.value),
     stream.value && content(stream.value),
-    stream.error?.code === 'not_found' && h('div.card', {}, empty('No such service',
-      h('p', {}, prose(stream.error.message)), h('a.button', { href: `${ROOT}/` }, 'All services'))),
+    stream.error?.code === 'not_found' &&
+      h(
+        'div.card',
+        {},
+        empty(
+          'Service not found',
+          h('p', {}, prose(stream.error.message)),
+          h('a.button', { href: `${ROOT}/` }, 'All services'),
+        ),
+      ),
   ];
   return { title: service, section: '/', stream, view };
 }
@@ -77,14 +98,18 @@ export function servicePage(service) {
 /** @type {(service: string, status: DescribeResponse | undefined) => Child} */
 function head(service, status) {
   const totals = status?.totals;
-  return h('div.page-head', {},
+  return h(
+    'div.page-head',
+    {},
     h('div.titled', {}, h('h1', {}, service), status && healthBadge(status), links({ service })),
-    totals && facts('numbers.large', [
-      ['Requests', rate(totals.requests, status.window_ms)],
-      ['Failed', percent(ratio(totals.errors, totals.requests))],
-      ['Ready', `${count(totals.ready)}/${count(totals.instances)}`],
-      ['Route revision', status.route_revision],
-    ]));
+    totals &&
+      facts('numbers.large', [
+        ['Requests', rate(totals.requests, status.window_ms)],
+        ['Error rate', percent(ratio(totals.errors, totals.requests))],
+        ['Ready', `${count(totals.ready)}/${count(totals.instances)}`],
+        ['Route revision', status.route_revision],
+      ]),
+  );
 }
 
 /** @type {(status: DescribeResponse, all: Tab[]) => Child} */
@@ -98,14 +123,27 @@ function tabs(status, all) {
     setParameters({ tab: id });
     document.getElementById(`tab-${id}`)?.focus();
   };
-  const button = (/** @type {Tab} */ tab) => h('button', {
-    id: `tab-${tab.id}`,
-    role: 'tab',
-    'aria-selected': String(tab === selected),
-    tabindex: tab === selected ? 0 : -1,
-    onclick: () => setParameters({ tab: tab.id }),
-  }, tab.name, tab.total !== undefined && h('span.total', {}, count(tab.total)));
-  return h('section.card.tabs', { 'aria-label': 'Details' },
+  const button = (/** @type {Tab} */ tab) =>
+    h(
+      'button',
+      {
+        id: `tab-${tab.id}`,
+        role: 'tab',
+        'aria-selected': String(tab === selected),
+        tabindex: tab === selected ? 0 : -1,
+        onclick: () => setParameters({ tab: tab.id }),
+      },
+      tab.name,
+      tab.total !== undefined && h('span.total', {}, count(tab.total)),
+    );
+  return h(
+    'section.card.tabs',
+    { 'aria-label': 'Details' },
     h('div', { role: 'tablist', onkeydown }, all.map(button)),
-    h('div', { key: selected.id, role: 'tabpanel', 'aria-labelledby': `tab-${selected.id}` }, selected.view(status)));
+    h(
+      'div',
+      { key: selected.id, role: 'tabpanel', 'aria-labelledby': `tab-${selected.id}` },
+      selected.view(status),
+    ),
+  );
 }

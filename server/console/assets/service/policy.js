@@ -1,4 +1,4 @@
-// The tab with the rules and the policy of a service, in words.
+// The Policy tab: routing rules and load balancing settings.
 
 /** @import { DescribeResponse } from 'trimtab-api' */
 import { commandLine } from '../actions.js';
@@ -10,37 +10,54 @@ import { command, empty, facts, notice } from '../parts.js';
 const BALANCING = {
   'least-loaded': 'Least loaded: the better of two random instances',
   'round-robin': 'Round robin: each instance in turn, by capacity',
-  'consistent-hash': 'Consistent hash: by the key of the call',
+  'consistent-hash': 'Consistent hash: by request key',
 };
 /** @type {Record<string, string>} */
 const FALLBACK = {
   dark: 'Standby groups, then groups that never had weight',
-  standby: 'Only standby groups',
-  none: 'None: the calls fail',
+  standby: 'Standby groups only',
+  none: 'None: requests fail',
 };
 
 /** @param {DescribeResponse} status */
 export function policyTab({ service, route, unsupported }) {
-  if (!route?.policy) return empty('No policy yet', h('p', {}, 'A service gets one with its first ready instance.'));
+  if (!route?.policy)
+    return empty(
+      'No policy yet',
+      h('p', {}, 'A policy is created when the first instance becomes ready.'),
+    );
   const { balancing, fallback, prefer_zone, subset_size, slow_start_ms, outliers } = route.policy;
   const ejection = outliers?.enabled && [
-    `After ${plural(outliers.consecutive_failures, 'failure')} in a row, `,
-    `first for ${latency(outliers.base_ejection_ms)}. At most ${outliers.max_ejected_percent}% of a group`,
+    `Eject after ${plural(outliers.consecutive_failures, 'consecutive failure')}, `,
+    `initially for ${latency(outliers.base_ejection_ms)}. At most ${outliers.max_ejected_percent}% of a group`,
   ];
   const rules = route.rules.map((rule, index) => h('p', {}, `${index + 1}. ${ruleText(rule)}`));
-  return h('div.card-body', {},
+  return h(
+    'div.card-body',
+    {},
     unsupported.map(({ callers, kind, setting, reason }) =>
-      notice('warn', `${plural(callers, 'caller')} (${kind}) cannot obey ${setting}: ${reason}.`)),
+      notice('warn', `${plural(callers, 'caller')} (${kind}) cannot apply ${setting}: ${reason}.`),
+    ),
     facts('pairs.wide', [
       ['Rules', rules.length > 0 ? rules : 'None'],
-      ['Balancing', BALANCING[balancing] ?? label(balancing)],
-      ['Zones', prefer_zone ? 'Callers prefer instances in their own zone' : 'No preference'],
-      ['Connections', `To ${subset_size ? plural(subset_size, 'instance') : 'all instances'} of each group`],
-      ['Slow start of a new instance', slow_start_ms ? duration(slow_start_ms) : 'Off'],
-      ['Ejection of an instance', ejection || 'Off'],
+      ['Load balancing', BALANCING[balancing] ?? label(balancing)],
+      [
+        'Zone affinity',
+        prefer_zone ? 'Callers prefer instances in their own zone' : 'No preference',
+      ],
+      [
+        'Connections',
+        `${subset_size ? plural(subset_size, 'instance') : 'All instances'} per group`,
+      ],
+      ['Slow start', slow_start_ms ? duration(slow_start_ms) : 'Off'],
+      ['Outlier detection', ejection || 'Off'],
       ['Fallback', FALLBACK[fallback] ?? label(fallback)],
     ]),
-    h('div.actions', {},
-      h('span.muted', {}, 'To change them:'),
-      ['rules', 'policy'].map((name) => command(commandLine([name, service, '--help'])))));
+    h(
+      'div.actions',
+      {},
+      h('span.muted', {}, 'Edit with the CLI:'),
+      ['rules', 'policy'].map((name) => command(commandLine([name, service, '--help']))),
+    ),
+  );
 }

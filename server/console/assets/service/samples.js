@@ -1,10 +1,10 @@
-// Loads the calls of the last hour, and computes the points of the charts from them.
+// Fetches the last hour of load history and resamples it for the charts.
 
 /** @import { LoadHistory, LoadPeriod } from 'trimtab-api' */
 import { get, servicePath } from '../api.js';
 
 /**
- * Times are milliseconds since 1970.
+ * Timestamps are Unix time in milliseconds.
  * @typedef {{since: number, until: number, periods: Period[]}} Recording
  * @typedef {LoadPeriod & {start: number, end: number}} Period
  * @typedef {{rate: number, failed: number | null, p50: number | null, p99: number | null}} Values
@@ -14,24 +14,24 @@ import { get, servicePath } from '../api.js';
 export const HOUR_MS = 3_600_000;
 const PERIOD_MS = 2000;
 const SAMPLES_MAX = 180;
-/** A period has one, two or three reports of a caller. A longer window evens that out. */
+/** A period contains one to three reports per caller. A longer window smooths out the jitter. */
 const WINDOW_MIN_MS = 6000;
 
 /**
- * Requests only the periods that `last` lacks.
+ * Extends `last` by fetching only newer periods.
  * @param {string} service
  * @param {Recording | null | undefined} last
- * @returns {Promise<Recording | null>} `null` before the first period of the replica ends.
+ * @returns {Promise<Recording | null>} `null` until the replica completes its first period.
  */
 export async function loadRecording(service, last) {
   const after = last ? `?after=${new Date(last.until).toISOString()}` : '';
   /** @type {LoadHistory} */
-  const answer = await get(`${servicePath(service)}/load${after}`);
-  if (!answer.since || !answer.until) return null;
-  const [since, until] = [Date.parse(answer.since), Date.parse(answer.until)];
-  // Another replica has answered, and its record is longer.
+  const response = await get(`${servicePath(service)}/load${after}`);
+  if (!response.since || !response.until) return null;
+  const [since, until] = [Date.parse(response.since), Date.parse(response.until)];
+  // A different replica with a longer history responded, so start over.
   if (last && since < last.since) return loadRecording(service, null);
-  const added = answer.periods.map((period) => {
+  const added = response.periods.map((period) => {
     const end = Date.parse(period.at ?? '');
     return { ...period, start: end - (period.length_ms ?? PERIOD_MS), end };
   });
@@ -41,7 +41,7 @@ export async function loadRecording(service, last) {
 }
 
 /**
- * Each sample is the average of the window before it. There are none for times without a record.
+ * Computes trailing averages, skipping times outside the recording.
  * @param {Recording} recording
  * @param {number} from
  * @param {number} to
@@ -51,17 +51,22 @@ export function samplesOf({ since, until, periods }, from, to) {
   const windowMs = Math.max(WINDOW_MIN_MS, step);
   const first = Math.max(from, since + PERIOD_MS);
   const times = first < until ? [first] : [];
-  // The times are multiples of the step, so that the curves keep their shape while they move.
-  for (let time = (Math.floor(first / step) + 1) * step; time < until; time += step) times.push(time);
+  // Align samples to the step so that curves keep their shape as they scroll.
+  for (let time = (Math.floor(first / step) + 1) * step; time < until; time += step)
+    times.push(time);
   if (until >= from) times.push(until);
-  return { windowMs, samples: times.map((time) => average(periods, Math.max(since, time - windowMs), time)) };
+  return {
+    windowMs,
+    samples: times.map((time) => average(periods, Math.max(since, time - windowMs), time)),
+  };
 }
 
 /** @type {(periods: Period[], start: number, end: number) => Sample} */
 function average(periods, start, end) {
   const inside = periods.filter((period) => period.end > start && period.start < end);
   const parts = inside.flatMap((period) => {
-    const overlap = (Math.min(end, period.end) - Math.max(start, period.start)) / (period.end - period.start);
+    const overlap =
+      (Math.min(end, period.end) - Math.max(start, period.start)) / (period.end - period.start);
     return period.groups.map((group) => ({ ...group, weight: group.requests * overlap }));
   });
   const groups = new Map();
@@ -80,12 +85,12 @@ function average(periods, start, end) {
 /**
  * @template {{weight: number}} T
  * @param {T[]} parts
- * @param {(part: T) => number | null} valueOf
+ * @param {(part: T) => number | null} getValue
  */
-function mean(parts, valueOf) {
+function mean(parts, getValue) {
   let [sum, weights] = [0, 0];
   for (const part of parts) {
-    const value = valueOf(part);
+    const value = getValue(part);
     if (value === null) continue;
     sum += value * part.weight;
     weights += part.weight;
