@@ -1,11 +1,12 @@
-# The image of deploy/release, for a machine with Docker and without Rust: static programs, and no shell.
-# Build from the project's root: docker build -f deploy/Dockerfile -t trimtab .
+# Builds the same image as deploy/release (static binaries, no shell) without a local Rust
+# toolchain.
+# From the repository root: docker build -f deploy/Dockerfile -t trimtab .
 FROM rust:1-alpine AS build
 RUN apk add --no-cache bash build-base findutils jq
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked -p trimtab -p trimtab-kubernetes
-# The same files as in deploy/packages/image.
+# Keep in sync with deploy/packages/image.
 RUN mkdir -p /image/etc /image/usr/bin /image/usr/share/doc/trimtab /image/var/lib \
  && install -d -m 1777 /image/tmp \
  && install -d -m 0700 -o 970 -g 970 /image/var/lib/trimtab \

@@ -1,13 +1,14 @@
-# Three replicas on one machine, reachable from it at 127.0.0.1:7071, 7072 and 7073. The first command makes
-# certificates in the volume "certs": run it only once. The second copies the operator's, for the command line.
+# Runs three replicas locally on 127.0.0.1:7071, 7072 and 7073. Run the first command only once, to
+# generate certificates in the "certs" volume. The second copies out the operator certificate for
+# the CLI.
 #
 #   docker compose -f deploy/compose.yaml up --build certificates
 #   docker compose -f deploy/compose.yaml cp certificates:/var/lib/trimtab/operator-admin operator
 #   docker compose -f deploy/compose.yaml up -d
 #   trimtab --tls operator -e 127.0.0.1:7071,127.0.0.1:7072,127.0.0.1:7073 cluster status
 #
-# Each replica sees only the directory with its own certificate. This needs Docker 26 or newer. In production keep the key
-# of the CA (ca/) on another machine.
+# Each replica mounts only its own certificate, which requires Docker 26 or later. In production,
+# keep the CA key (ca/) on a separate machine.
 x-image: &image
   image: trimtab
   build:
@@ -17,7 +18,7 @@ x-image: &image
 x-replica: &replica
   <<: *image
   restart: unless-stopped
-  # A stopping replica says goodbye to its callers and instances first.
+  # Allow time to notify callers and instances during graceful shutdown.
   stop_grace_period: 30s
 
 x-settings: &settings
@@ -29,7 +30,7 @@ x-settings: &settings
 services:
   certificates:
     <<: *image
-    # With a profile, it runs only when a command names it.
+    # The profile keeps this from running unless it's requested by name.
     profiles: [setup]
     command: [cert, cluster, registry-1, registry-2, registry-3, --out, /var/lib/trimtab]
     volumes: ["certs:/var/lib/trimtab"]

@@ -1,4 +1,4 @@
-# The rules of `.ci/protos`.
+# Used by `.ci/protos`.
 version: v2
 lint:
   use: [STANDARD]
@@ -13,5 +13,5 @@ breaking:
   ignore_only:
     RPC_NO_DELETE: [trimtab/v1]
     PACKAGE_SERVICE_NO_DELETE: [trimtab/v1]
-  # Those with a version such as v1alpha1.
+  # Packages with a version such as v1alpha1.
   ignore_unstable_packages: true

@@ -13,7 +13,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # Format, lints and unit tests. The slower jobs start only when these have passed.
+  # Formatting, lints and unit tests. Gates the slower jobs.
   quick:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -29,7 +29,7 @@ jobs:
             . -> target/lints
       - run: .ci/quick
 
-  # The parts of .ci/run, side by side.
+  # The steps of .ci/run, in parallel.
   full:
     name: ${{ matrix.part }}
     needs: quick
@@ -43,22 +43,22 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # With the tags, because .ci/protos compares with the latest release.
+          # Fetch tags so that .ci/protos can compare against the latest release.
           fetch-depth: 0
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.part }}
           workspaces: ${{ matrix.part == 'lints' && '. -> target/lints' || '. -> target' }}
-      # For the programs that .ci/install takes from conda-forge.
+      # .ci/install gets some tools from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
-      # As root, because the installation adds packages, and tests create network namespaces.
+      # Installing packages and creating network namespaces both require root.
       - name: .ci/${{ matrix.part }}
         run: |
           as_root() { sudo --preserve-env env "PATH=$PATH" "$@"; }
           git config --global --add safe.directory "$PWD"
           as_root .ci/install
           as_root .ci/${{ matrix.part }}
-      - name: Let the cache read what root has written
+      - name: Restore file ownership for caching
         if: always()
         run: sudo chown --recursive "$USER" target ~/.cargo
       - uses: actions/upload-artifact@v4
@@ -67,7 +67,7 @@ jobs:
           name: site
           path: target/site/book
 
-  # The image has only Rust and a C compiler. So this job fails if `cargo test` needs another program.
+  # Verifies that `cargo test` needs nothing but Rust and a C compiler.
   readme:
     needs: quick
     runs-on: ubuntu-24.04
@@ -89,13 +89,13 @@ jobs:
         with:
           persist-credentials: false
       - uses: Swatinem/rust-cache@v2
-      - name: Build with the rust-version of Cargo.toml
+      - name: Build with the minimum supported Rust version
         run: |
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal
           cargo "+$version" build --workspace --features full --all-targets --locked
 
-  fuzz-programs:
+  fuzz-targets:
     needs: quick
     runs-on: ubuntu-24.04
     timeout-minutes: 30

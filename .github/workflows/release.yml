@@ -1,10 +1,10 @@
-# Makes the packages of a tag, and attaches them to a draft release. docs/internals/releasing.md has the other steps.
+# Builds packages for a tag and attaches them to a draft release. See docs/internals/releasing.md.
 name: Release
 
 on:
   push:
     tags: ["v[0-9]*"]
-  # A trial: it makes the packages, and no release.
+  # Dry run: builds the packages without creating a release.
   workflow_dispatch:
 
 permissions:
@@ -33,7 +33,7 @@ jobs:
           "$RUNNER_TEMP/zig/bin/pip" install --requirement deploy/packages/requirements.txt
           echo "$RUNNER_TEMP/zig/bin" >>"$GITHUB_PATH"
           rustup target add "$TARGET"
-          # deploy/packages/check makes a user namespace.
+          # deploy/packages/check creates a user namespace.
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: deploy/release "$TARGET"
       - uses: actions/upload-artifact@v4
@@ -51,7 +51,7 @@ jobs:
           persist-credentials: false
       - run: deploy/packages/crates
 
-  # The only job that may write. It runs no code of the repository or of a dependency.
+  # The only job with write access. It runs no repository or dependency code.
   draft:
     if: github.event_name == 'push'
     needs: [packages, crates]
@@ -63,7 +63,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           merge-multiple: true
-      # If the tag is not the version in Cargo.toml, no file matches, and this fails.
+      # Fails if the tag differs from the version in Cargo.toml, because no files match.
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Trimtab ${GITHUB_REF_NAME#v}" "trimtab-${GITHUB_REF_NAME#v}"-{x86_64,aarch64}-*
         env:
           GH_TOKEN: ${{ github.token }}

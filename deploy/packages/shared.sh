@@ -1,7 +1,7 @@
 # shellcheck shell=bash
-# What deploy/release and the scripts of this directory share. `work` is a directory that is removed at the end.
+# Helpers for deploy/release and the packaging scripts. `work` is a temporary directory.
 
-# The same commit gives the same packages: no file depends on the clock, the user or the language.
+# For reproducible packages, nothing may depend on the time, user or locale.
 export LC_ALL=C
 umask 022
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$(dirname "${BASH_SOURCE[0]}")" log -1 --format=%ct)}
@@ -23,7 +23,7 @@ need() {
   done
 }
 
-# tar, with a fixed order, time and owner.
+# Reproducible tar, with fixed ordering, timestamps and ownership.
 pack() {
   tar --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --numeric-owner --owner=0 --group=0 "$@"
 }
@@ -32,7 +32,7 @@ version_of() {
   "$1" --version | cut -d ' ' -f 2
 }
 
-# The processor of this machine, as Debian and OCI name it.
+# Prints the host architecture's Debian and OCI name.
 architecture() {
   case $(uname -m) in
     x86_64) echo amd64 ;;

@@ -1,9 +1,9 @@
-# Tests of alerts.yaml. Run them with: promtool test rules alerts.test.yaml
+# Run with: promtool test rules alerts.test.yaml
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 
 tests:
-  - name: a healthy cluster has no alert, also if services without alarms are omitted
+  - name: a healthy cluster fires no alerts, even if services without alarms are omitted
     interval: 1m
     input_series:
       - { series: 'up{job="trimtab",instance="r1"}', values: 1x10 }
@@ -19,7 +19,7 @@ tests:
     promql_expr_test:
       - { expr: ALERTS, eval_time: 10m, exp_samples: [] }
 
-  - name: an alarm of a service is one alert, and old data counts only while there is no leader
+  - name: service alarms are deduplicated, and stale data only counts without a leader
     interval: 1m
     input_series:
       - { series: 'trimtab_is_leader{job="trimtab",instance="r1"}', values: 1x5 0x5 }
@@ -39,13 +39,13 @@ tests:
         eval_time: 2m
         exp_alerts:
           - exp_labels: { job: trimtab, service: pay, group: v2, kind: release_high_error_rate, severity: error }
-            exp_annotations: { summary: pay v2 has the alarm release_high_error_rate, command: trimtab status pay }
+            exp_annotations: { summary: pay v2 is firing alarm release_high_error_rate, command: trimtab status pay }
       - { alertname: TrimtabServiceAlarm, eval_time: 5m }
       - alertname: TrimtabServiceAlarm
         eval_time: 8m
         exp_alerts:
           - exp_labels: { job: trimtab, service: cart, kind: service_down, severity: critical }
-            exp_annotations: { summary: cart has the alarm service_down, command: trimtab status cart }
+            exp_annotations: { summary: cart is firing alarm service_down, command: trimtab status cart }
 
   - name: a rollback is reported for 15 minutes, and a pause after an hour
     interval: 1m
@@ -69,7 +69,7 @@ tests:
               summary: The rollout of cart v8 has been paused for an hour
               command: trimtab rollout status cart
 
-  - name: no data is an alert
+  - name: missing metrics fire an alert
     interval: 1m
     input_series: []
     promql_expr_test:
@@ -77,7 +77,7 @@ tests:
         eval_time: 2m
         exp_samples: [{ labels: '{alertname="TrimtabMetricsAbsent"}', value: 1 }]
 
-  - name: an old status, a missing status, and a second cluster that is down
+  - name: a stale status, a missing status, and a second cluster that is down
     interval: 1m
     input_series:
       - { series: 'trimtab_build_info{job="trimtab",instance="r1"}', values: 1x10 }
@@ -95,7 +95,7 @@ tests:
           - { labels: '{alertname="TrimtabNoLeader",job="trimtab-west"}', value: 1 }
           - { labels: '{alertname="TrimtabReplicaDown",job="trimtab-west",instance="w1"}', value: 1 }
 
-  - name: each problem of a replica has its alert
+  - name: each replica problem fires its own alert
     interval: 1m
     input_series:
       - { series: 'trimtab_build_info{job="trimtab",instance="r1"}', values: 1x10 }

@@ -1,10 +1,10 @@
-# Alert rules for Trimtab. They expect the replicas in a job whose name starts with "trimtab", one job for each cluster.
-# After a change, run: promtool test rules alerts.test.yaml
+# Trimtab alerting rules. They expect one job per cluster, with a name starting with "trimtab".
+# After editing, run: promtool test rules alerts.test.yaml
 groups:
   - name: trimtab-services
     rules:
-      # Each replica reports the gauges of all services. One that is cut off or halted has old data, so the rules
-      # ignore it while another replica leads. Without any leader, old data is better than none.
+      # Every replica exports gauges for every service. Ignore stale data from partitioned or halted
+      # replicas while there's a leader. Without one, stale data is better than none.
       - record: instance:trimtab_stale:info
         expr: >-
           group by (job, instance) (trimtab_alarms{kind="no_leader"} or trimtab_halted == 1)
@@ -16,10 +16,10 @@ groups:
           (trimtab_service_alarms unless on (job, instance) instance:trimtab_stale:info) > 0
         for: 30s
         annotations:
-          summary: "{{ $labels.service }}{{ with $labels.group }} {{ . }}{{ end }} has the alarm {{ $labels.kind }}"
+          summary: "{{ $labels.service }}{{ with $labels.group }} {{ . }}{{ end }} is firing alarm {{ $labels.kind }}"
           command: trimtab status {{ $labels.service }}
 
-      # Services with alarms get their metrics first. So alarms are missing only if all 1,000 services have one.
+      # Services with alarms are exported first, so alarms are only dropped if all 1,000 have one.
       - alert: TrimtabAlarmsOmitted
         expr: >-
           max by (job) (trimtab_omitted_services > 0 and on (job, instance)
@@ -27,10 +27,10 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: At least 1,000 services have alarms. Those of {{ $value }} other services are not in the metrics
+          summary: At least 1,000 services have alarms, and {{ $value }} more services are omitted from the metrics
           command: trimtab status
 
-      # With many services, a replica statuss them less often: 2 ms for each.
+      # The status refresh interval grows by 2 ms per service.
       - alert: TrimtabRegistryStatusStale
         expr: >-
           timestamp(trimtab_status_timestamp_seconds) - trimtab_status_timestamp_seconds > 60 + 0.004 * trimtab_services
@@ -38,10 +38,11 @@ groups:
         for: 2m
         labels: { severity: error }
         annotations:
-          summary: "{{ $labels.instance }} has no recent data about services, so alarms may be missing"
+          summary: "{{ $labels.instance }} has no recent service status, so alarms may be missing"
           command: trimtab status --check
 
-      # The state stays until the route changes, so the alert ends by time. A held rollout has an alarm.
+      # The state persists until the next route change, so resolve after 15 minutes. Held rollouts
+      # raise an alarm instead.
       - alert: TrimtabRolloutRolledBack
         expr: >-
           max by (job, service, group)
@@ -69,7 +70,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: No replica gives metrics, so no alert about services can fire
+          summary: No replica is exporting metrics, so service alerts cannot fire
           command: trimtab status --check
 
       - alert: TrimtabNoLeader
@@ -77,15 +78,16 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: No replica reports that it leads. Without a leader, no changes are possible. Calls continue
+          summary: No replica reports being the leader. Changes require one, but traffic keeps flowing
           command: trimtab cluster status
 
-      # Such as a second cluster, logs that differ, or a replica near its memory limit. docs/reference/alarms.md has all kinds.
+      # Covers a second cluster, diverged logs, memory pressure and more. See
+      # docs/reference/alarms.md.
       - alert: TrimtabRegistryAlarm
         expr: trimtab_alarms > 0
         for: 30s
         annotations:
-          summary: "{{ $labels.instance }} reports the alarm {{ $labels.kind }}"
+          summary: "{{ $labels.instance }} is firing alarm {{ $labels.kind }}"
           command: trimtab cluster status
 
       - alert: TrimtabReplicaDown
@@ -93,7 +95,7 @@ groups:
         for: 1m
         labels: { severity: error }
         annotations:
-          summary: Prometheus gets no metrics from {{ $labels.instance }}
+          summary: Prometheus cannot scrape {{ $labels.instance }}
           command: trimtab cluster status
 
       - alert: TrimtabReplicaNotReady
@@ -101,7 +103,7 @@ groups:
         for: 1m
         labels: { severity: error }
         annotations:
-          summary: The disk of {{ $labels.instance }} fails, or the replica cannot catch up
+          summary: Replica {{ $labels.instance }} has a failing disk or cannot catch up
           command: trimtab cluster status
 
       - alert: TrimtabReplicaLagging
@@ -109,14 +111,14 @@ groups:
         for: 1m
         labels: { severity: error }
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value }} entries behind, and may serve old routes"
+          summary: "{{ $labels.instance }} is {{ $value }} entries behind and may be serving stale routes"
           command: trimtab cluster status
 
       - alert: TrimtabFrequentElections
         expr: max by (job) (changes(trimtab_raft_term[10m])) > 3
         labels: { severity: error }
         annotations:
-          summary: There were at least {{ $value }} elections in 10 minutes. Disks may be slow, or the network may fail
+          summary: There were at least {{ $value }} elections in 10 minutes. Check for slow disks or network problems
           command: trimtab cluster status
 
       - alert: TrimtabDiskAlmostFull
@@ -130,33 +132,33 @@ groups:
         expr: trimtab_connections > 0.9 * trimtab_connections_max
         labels: { severity: error }
         annotations:
-          summary: "{{ $labels.instance }} uses more than 90% of its connections"
+          summary: "{{ $labels.instance }} is above 90% of its connection limit"
           command: trimtab cluster status
 
       - alert: TrimtabCertificateExpiring
         expr: trimtab_certificate_expiration_timestamp_seconds - time() < 7 * 24 * 3600
         labels: { severity: error }
         annotations:
-          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than 7 days left
+          summary: The {{ $labels.certificate }} certificate on {{ $labels.instance }} expires in less than 7 days
           command: trimtab cluster status
 
       - alert: TrimtabClientCertificatesExpiring
         expr: sum by (job) (trimtab_expiring_client_certificates) > 0
         labels: { severity: warning }
         annotations:
-          summary: Certificates of clients end soon, or have ended
+          summary: Client certificates have expired or are about to
           command: trimtab auth clients
 
       - alert: TrimtabMassExpiry
         expr: max by (job) (trimtab_delayed_removals) > 0
         labels: { severity: error }
         annotations:
-          summary: "{{ $value }} instances stopped their keepalives at once. Their removal is delayed"
+          summary: "{{ $value }} instances stopped sending keepalives at the same time, so their removal is delayed"
           command: trimtab status
 
       - alert: TrimtabXdsConfigRejected
         expr: sum by (job) (trimtab_xds_nacking_callers) > 0
         labels: { severity: error }
         annotations:
-          summary: "{{ $value }} gRPC clients or Envoys reject a route, and use an older one"
+          summary: "{{ $value }} gRPC clients or Envoys rejected a route update and are using an older route"
           command: trimtab status

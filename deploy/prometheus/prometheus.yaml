@@ -1,4 +1,5 @@
-# An example configuration of Prometheus. Make its certificate with: trimtab cert issue reader/prometheus --out reader
+# Example Prometheus configuration. Issue its certificate with:
+# trimtab cert issue reader/prometheus --out reader
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -6,7 +7,8 @@ global:
 rule_files: [alerts.yaml]
 
 scrape_configs:
-  # The replicas, each started with --http 0.0.0.0:7090. Scrape all of them: each counts the calls of its own callers.
+  # Start replicas with --http 0.0.0.0:7090. Scrape them all, since each only counts requests from
+  # its own callers.
   - job_name: trimtab
     scheme: https
     tls_config: &reader
@@ -16,7 +18,7 @@ scrape_configs:
     static_configs:
       - targets: ["registry-1:7090", "registry-2:7090", "registry-3:7090"]
 
-  # Your own instances, at /metrics of their registered addresses. Add ?service=catalog for only one service.
+  # Scrapes /metrics on your registered instances. Add ?service=catalog to select one service.
   - job_name: services
     http_sd_configs:
       # Prometheus keeps the last targets while this replica is down.
@@ -26,7 +28,7 @@ scrape_configs:
     relabel_configs:
       - action: labelmap
         regex: __meta_trimtab_(service|group|zone|instance_id)
-      # An instance with `--metadata metrics_port=9100` is scraped at that port.
+      # Instances can override the scrape port with `--metadata metrics_port=9100`.
       - source_labels: [__address__, __meta_trimtab_metadata_metrics_port]
         regex: (.+):\d+;(\d+)
         replacement: $1:$2

@@ -14,7 +14,7 @@ import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Lets grpc-java use a bootstrap of {@code trimtab xds bootstrap --tls}. It reads the certificate again each minute.
+ * Lets grpc-java use a bootstrap file from {@code trimtab xds bootstrap --tls}. Reloads certificates every minute.
  *
  * <p>Write {@code trimtab.RegistryTls} into the resource META-INF/services/io.grpc.xds.XdsCredentialsProvider.
  */
@@ -54,7 +54,7 @@ public final class RegistryTls extends XdsCredentialsProvider {
     return true;
   }
 
-  /** The provider of grpc-java has 5. It ignores the files. */
+  /** Overrides grpc-java's built-in provider (priority 5), which ignores the certificate files. */
   @Override
   public int priority() {
     return 6;

@@ -1,12 +1,12 @@
-# docs/start/kubernetes.md shows how to install this chart. The names of all objects begin with the name of the release.
+# See docs/start/kubernetes.md for installation. Object names are prefixed with the release name.
 
 image:
-  # deploy/release makes the image. No registry has it, so push it to yours.
+  # There's no public image. Build one with deploy/release and push it to your own registry.
   repository: trimtab
-  # Empty: the appVersion of the chart.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
-  # Names of Secrets.
+  # Image pull Secret names.
   pullSecrets: []
 
 clusterDomain: cluster.local
@@ -14,7 +14,7 @@ clusterDomain: cluster.local
 # Added to all objects and Pods.
 commonLabels: {}
 
-# Of all Pods. On OpenShift, set the three ids to null.
+# Applies to all Pods. On OpenShift, set the three IDs to null.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 970
@@ -24,37 +24,39 @@ podSecurityContext:
   seccompProfile: { type: RuntimeDefault }
 
 console:
-  # More host names by which browsers and the HTTP API reach the replicas, such as that of an ingress.
+  # Additional hostnames for the console and HTTP API, such as an ingress host.
   hosts: []
-  # Shown on each page, such as production-eu.
+  # Displayed on every page, e.g. production-eu.
   clusterName: ""
-  # Such as "Logs=https://logs.example.com/?q={service}".
+  # External links, e.g. "Logs=https://logs.example.com/?q={service}".
   links: []
-  # For the users of a login proxy (docs/guides/single-sign-on.md), such as "deployer/cart=group:shop".
+  # Maps single sign-on groups to roles, e.g. "deployer/cart=group:shop". See
+  # docs/guides/single-sign-on.md.
   roleMapping: []
 
-# For the Prometheus Operator.
+# Requires the Prometheus Operator.
 serviceMonitor:
   enabled: false
-  # A Secret in the namespace of the release, with the files of `trimtab cert issue reader/prometheus`.
+  # Secret in the release namespace containing the files from `trimtab cert issue
+  # reader/prometheus`.
   secretName: ""
   labels: {}
 
 replicas:
-  # 1, 3, 5 or 7. Choose it at the installation: an upgrade with another count is refused.
+  # 1, 3, 5 or 7. Can't be changed after installation.
   count: 3
-  # true: no two replicas share a node, and a replica without a node of its own stays Pending.
-  # false: they share a node only if they must.
+  # Require a separate node for each replica, leaving Pods Pending if there aren't enough. When
+  # false, separate nodes are only preferred.
   hardAntiAffinity: false
   storage:
     size: 10Gi
-    # Empty: the default StorageClass.
+    # Leave empty to use the default StorageClass.
     className: ""
-  # Near the memory limit, a replica refuses new callers (docs/reference/limits.md).
+  # Replicas reject new callers as they approach the memory limit (docs/reference/limits.md).
   resources:
     requests: { cpu: 100m, memory: 1Gi }
     limits: { memory: 1Gi }
-  # More settings of `trimtab serve`, such as { name: TRIMTAB_LOG_FORMAT, value: json }.
+  # Additional `trimtab serve` settings, e.g. { name: TRIMTAB_LOG_FORMAT, value: json }.
   env: []
   extraVolumes: []
   extraVolumeMounts: []
@@ -65,11 +67,14 @@ replicas:
   priorityClassName: ""
 
 sync:
-  # The name of this Kubernetes cluster in the registry. The certificate of the sync has the role source/NAME.
+  # This cluster's name in the registry. The sync controller's certificate needs the source/NAME
+  # role.
   source: kubernetes
-  # Only Pods of these namespaces become instances. The namespaces must exist. Each gets a ConfigMap for callers.
+  # Namespaces to register Pods from. They must already exist, and each gets a ConfigMap for
+  # callers.
   namespaces: [default]
-  # true: Trimtab judges the releases of Argo Rollouts. The sync may then move the calls of its own services.
+  # Run canary analysis for Argo Rollouts. Allows the sync controller to shift traffic for the
+  # services it registers.
   argoRollouts: false
   resources:
     requests: { cpu: 20m, memory: 64Mi }
@@ -83,25 +88,29 @@ sync:
   tolerations: []
   priorityClassName: ""
 
-# Each link imports services from the registry of another region: see docs/guides/multi-region.md. An example is
-# { region: west, from: "registry.west.example.com:7070" }. Its Pods have the resources and the placement of the sync.
-# Without cert-manager, the Secret RELEASE-link-REGION must have a certificate with the role source/link.REGION.
+# Imports services from other regions (docs/guides/multi-region.md). For example:
+# { region: west, from: "registry.west.example.com:7070" }
+# Link Pods use the resource and scheduling settings under `sync`. Without cert-manager, the
+# RELEASE-link-REGION Secret must contain a certificate with the source/link.REGION role.
 links: []
 
-# An Envoy for plain HTTP. A Service points to it with the selector `trimtab/gateway: RELEASE` and `targetPort: gateway`.
+# Envoy gateway for plain HTTP. To route a Service through it, set the selector
+# `trimtab/gateway: RELEASE` and `targetPort: gateway`.
 gateway:
-  # Each of these gets a gateway. They must be in sync.namespaces.
+  # Namespaces to deploy a gateway in. Each must also be in sync.namespaces.
   namespaces: []
-  # The hosts of an ingress, such as { host: shop.example.com, namespace: shop, service: cart }.
-  # Point the Ingress at the Service RELEASE-ingress of that namespace, which serves only these hosts.
+  # Ingress hosts, e.g. { host: shop.example.com, namespace: shop, service: cart }. Point the
+  # Ingress at that namespace's RELEASE-ingress Service, which serves only these hosts.
   hosts: []
   replicas: 2
   image: envoyproxy/envoy:distroless-v1.40.0
-  # The worker threads of each Pod.
+  # Worker threads per Pod.
   concurrency: 2
-  # How long a Pod serves after it was told to stop. At least 30. Calls and streams that last longer are cut.
+  # How long a terminating Pod keeps serving (minimum 30). Requests and streams still open after
+  # that are dropped.
   drainSeconds: 30
-  # More flags of `trimtab xds bootstrap`, such as --response-timeout=30s. A gateway has no sticky flags.
+  # Extra `trimtab xds bootstrap` flags, e.g. --response-timeout=30s. Sticky routing flags aren't
+  # supported.
   bootstrapArgs: []
   resources:
     requests: { cpu: 100m, memory: 128Mi }
@@ -113,8 +122,10 @@ gateway:
   priorityClassName: ""
 
 certManager:
-  # false: the Secrets RELEASE-replica, RELEASE-sync and RELEASE-gateway must exist. `trimtab cert kubernetes` prints them.
+  # When false, create the RELEASE-replica, RELEASE-sync and RELEASE-gateway Secrets yourself with
+  # `trimtab cert kubernetes`.
   enabled: false
-  # Empty: the chart makes a CA of its own. Or an issuer that signs URIs and fills ca.crt, such as
-  # { kind: ClusterIssuer, name: corp }. Each user of that issuer can get every role.
+  # An existing issuer, e.g. { kind: ClusterIssuer, name: corp }. It must sign URI SANs and populate
+  # ca.crt, and anyone who can use it can obtain any role. Leave empty to have the chart create a
+  # CA.
   issuerRef: {}

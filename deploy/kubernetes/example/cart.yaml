@@ -1,4 +1,4 @@
-# An HTTP service behind an ordinary Service. docs/start/kubernetes.md uses it.
+# An HTTP service behind a regular Service, used in docs/start/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata: { name: cart, namespace: shop }
@@ -21,7 +21,8 @@ spec:
       securityContext: { runAsNonRoot: true, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: cart
-          # Stands for your HTTP server. It does not contact the registry. The variables stand for a new image.
+          # Placeholder for your HTTP server. It never contacts the registry. Changing the variables
+          # simulates a new image.
           image: trimtab:0.1.0
           args: [demo, server, cart, $(VERSION), pod, --listen=0.0.0.0:8080, --no-register, --latency=50ms, --fail=$(FAILS)]
           env: [{ name: VERSION, value: one }, { name: FAILS, value: 0% }]

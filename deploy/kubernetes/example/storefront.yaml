@@ -1,4 +1,4 @@
-# A caller of catalog. It needs the Secret storefront-tls: docs/guides/kubernetes-deployments.md makes it.
+# Calls catalog. Requires the storefront-tls Secret from docs/guides/kubernetes-deployments.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: storefront, namespace: shop }
@@ -12,10 +12,10 @@ spec:
       securityContext: { runAsNonRoot: true, fsGroup: 970, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: storefront
-          # Stands for your program. It uses the client crate, and prints a line for each call.
+          # Placeholder for your application. Uses the client crate and logs each request.
           image: trimtab:0.1.0
           args: [demo, caller, catalog, --name, storefront, --rate, "100"]
-          # For the client crate and for gRPC's own xDS clients.
+          # Configures both the client crate and gRPC xDS clients.
           envFrom: [{ configMapRef: { name: trimtab-caller } }]
           volumeMounts: [{ name: tls, mountPath: /etc/trimtab/tls, readOnly: true }]
           securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }

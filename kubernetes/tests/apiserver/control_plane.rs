@@ -103,7 +103,7 @@ impl ControlPlane {
         let arguments = format!(
             "template trimtab --namespace {NAMESPACE} --kube-version 1.34.0 \
              --set sync.namespaces={{{NAMESPACE},{NAMESPACE}-other}} \
-             --set sync.argoRollouts=true --show-only templates/sync-rights.yaml"
+             --set sync.argoRollouts=true --show-only templates/sync-rbac.yaml"
         );
         let mut helm = self.tool("helm", &arguments);
         helm.arg(Path::new(ROOT).join("deploy/kubernetes/chart"));

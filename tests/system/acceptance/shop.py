@@ -1,4 +1,4 @@
-"""An HTTP server with faults that the demo's servers do not have."""
+"""An HTTP server that injects faults the demo servers don't support."""
 
 import argparse
 import time
@@ -6,8 +6,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("address", help="HOST:PORT")
-parser.add_argument("--fail-bucket", default="none", help="fail each call of the sticky users with this bucket")
-parser.add_argument("--body-delay", type=float, default=0, help="the seconds between the headers and the body")
+parser.add_argument(
+    "--fail-bucket", default="none", help="fail every request in this sticky bucket"
+)
+parser.add_argument(
+    "--body-delay", type=float, default=0, help="the seconds between the headers and the body"
+)
 arguments = parser.parse_args()
 
 
@@ -16,7 +20,9 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self):
-        self.send_response(500 if self.headers.get("trimtab-bucket") == arguments.fail_bucket else 200)
+        self.send_response(
+            500 if self.headers.get("trimtab-bucket") == arguments.fail_bucket else 200
+        )
         self.send_header("content-length", "2")
         self.end_headers()
         time.sleep(arguments.body_delay)

@@ -1,7 +1,6 @@
-"""Compares the xDS messages of Trimtab with the official xDS messages.
+"""Compares Trimtab's trimmed-down xDS messages with the official definitions.
 
-The messages of Trimtab have only the fields that it uses. The script reads them on stdin, as a FileDescriptorSet.
-It prints each difference. With a difference, its exit code is 1.
+Reads a FileDescriptorSet from stdin, prints any differences and exits with 1 if there are any.
 """
 
 import sys
@@ -9,13 +8,25 @@ from importlib import import_module
 
 from google.protobuf import descriptor_pb2, descriptor_pool
 
-# Each key is a message of Trimtab. Its value has the module and the name of the official message. The script also
-# compares the messages in their fields. A message inside an `Any` needs its own entry.
+# Maps each Trimtab message to its official module and name. Fields are compared recursively, but
+# messages inside an `Any` need their own entry.
 ROOTS = {
-    "envoy.service.discovery.v3.DiscoveryRequest": ("envoy.service.discovery.v3.discovery_pb2", "DiscoveryRequest"),
-    "envoy.service.discovery.v3.DiscoveryResponse": ("envoy.service.discovery.v3.discovery_pb2", "DiscoveryResponse"),
-    "envoy.service.load_stats.v3.LoadStatsRequest": ("envoy.service.load_stats.v3.lrs_pb2", "LoadStatsRequest"),
-    "envoy.service.load_stats.v3.LoadStatsResponse": ("envoy.service.load_stats.v3.lrs_pb2", "LoadStatsResponse"),
+    "envoy.service.discovery.v3.DiscoveryRequest": (
+        "envoy.service.discovery.v3.discovery_pb2",
+        "DiscoveryRequest",
+    ),
+    "envoy.service.discovery.v3.DiscoveryResponse": (
+        "envoy.service.discovery.v3.discovery_pb2",
+        "DiscoveryResponse",
+    ),
+    "envoy.service.load_stats.v3.LoadStatsRequest": (
+        "envoy.service.load_stats.v3.lrs_pb2",
+        "LoadStatsRequest",
+    ),
+    "envoy.service.load_stats.v3.LoadStatsResponse": (
+        "envoy.service.load_stats.v3.lrs_pb2",
+        "LoadStatsResponse",
+    ),
     "trimtab.xds.v1.Listener": ("envoy.config.listener.v3.listener_pb2", "Listener"),
     "trimtab.xds.v1.HttpConnectionManager": (
         "envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2",
@@ -23,7 +34,10 @@ ROOTS = {
     ),
     "trimtab.xds.v1.RouteConfiguration": ("envoy.config.route.v3.route_pb2", "RouteConfiguration"),
     "trimtab.xds.v1.Cluster": ("envoy.config.cluster.v3.cluster_pb2", "Cluster"),
-    "trimtab.xds.v1.UpstreamTlsContext": ("envoy.extensions.transport_sockets.tls.v3.tls_pb2", "UpstreamTlsContext"),
+    "trimtab.xds.v1.UpstreamTlsContext": (
+        "envoy.extensions.transport_sockets.tls.v3.tls_pb2",
+        "UpstreamTlsContext",
+    ),
     "trimtab.xds.v1.HttpProtocolOptions": (
         "envoy.extensions.upstreams.http.v3.http_protocol_options_pb2",
         "HttpProtocolOptions",
@@ -42,7 +56,10 @@ ROOTS = {
         "envoy.extensions.load_balancing_policies.wrr_locality.v3.wrr_locality_pb2",
         "WrrLocality",
     ),
-    "trimtab.xds.v1.ClusterLoadAssignment": ("envoy.config.endpoint.v3.endpoint_pb2", "ClusterLoadAssignment"),
+    "trimtab.xds.v1.ClusterLoadAssignment": (
+        "envoy.config.endpoint.v3.endpoint_pb2",
+        "ClusterLoadAssignment",
+    ),
 }
 SERVICES = {
     "envoy.service.discovery.v3.AggregatedDiscoveryService": "envoy.service.discovery.v3.ads_pb2",
@@ -52,10 +69,7 @@ PACKAGES = ("envoy.", "trimtab.xds.")
 
 
 def compare(message, official, compared):
-    """Yields each difference between a message of Trimtab and the official message.
-
-    `compared` has the names of the message pairs that were compared before. This function adds its own pairs.
-    """
+    """Yields the differences between two messages, tracking visited pairs in `compared`."""
     if (message.full_name, official.full_name) in compared:
         return
     compared.add((message.full_name, official.full_name))
@@ -93,7 +107,7 @@ def differences():
         for method in pool.FindServiceByName(name).methods:
             if official.full_name != name or method.name not in official.methods_by_name:
                 yield f"{name}/{method.name}: there is no such method"
-    # A message can be missing in ROOTS and in the fields of all compared messages. Then it was not compared.
+    # Report messages that aren't reachable from ROOTS.
     compared_names = {message_name for message_name, _ in compared}
     for file in files:
         for message in file.message_type if file.package.startswith(PACKAGES) else ():

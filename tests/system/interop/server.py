@@ -1,9 +1,8 @@
-"""A gRPC server with the default settings of grpcio. It answers each call after a delay.
+"""A grpcio server with default settings that responds after a delay.
 
 usage: server.py SECONDS [DIR]
 
-SECONDS is the delay. DIR is the directory of the certificate. Without DIR, the server does not use TLS.
-The server prints its port. It ends when stdin ends.
+Serves TLS if given a certificate directory. Prints its port and exits when stdin closes.
 """
 
 import sys
@@ -21,9 +20,13 @@ def get_item(_request, _context):
 
 methods = {"GetItem": grpc.unary_unary_rpc_method_handler(get_item)}
 server = grpc.server(ThreadPoolExecutor())
-server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("trimtab.demo.v1.Catalog", methods)])
+server.add_generic_rpc_handlers(
+    [grpc.method_handlers_generic_handler("trimtab.demo.v1.Catalog", methods)]
+)
 if len(sys.argv) > 2:
-    key, certificate, ca = (Path(sys.argv[2], name).read_bytes() for name in ("tls.key", "tls.crt", "ca.crt"))
+    key, certificate, ca = (
+        Path(sys.argv[2], name).read_bytes() for name in ("tls.key", "tls.crt", "ca.crt")
+    )
     credentials = grpc.ssl_server_credentials([(key, certificate)], ca, require_client_auth=True)
     port = server.add_secure_port("127.0.0.1:0", credentials)
 else:

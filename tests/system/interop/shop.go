@@ -1,7 +1,7 @@
 // A service with the standard exporters, and a caller that finds it only by DNS.
 //
 //	shop http|grpc ADDRESS METRICS_ADDRESS works|fails    serves, with otelhttp or go-grpc-prometheus
-//	shop call DNS_ADDRESS PORT SERVICE                    calls the service 50 times in a second
+//	shop call DNS_ADDRESS PORT SERVICE                    calls the service 50 times per second
 package main
 
 import (
@@ -28,7 +28,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-var calls atomic.Int64
+var requests atomic.Int64
 
 func main() {
 	if os.Args[1] == "call" {
@@ -36,7 +36,7 @@ func main() {
 	}
 	address, other, fails := os.Args[2], os.Args[3], os.Args[4] == "fails"
 	http.Handle("/metrics", promhttp.Handler())
-	// This stands for another service.
+	// Simulates a dependency.
 	http.HandleFunc("/stock", func(http.ResponseWriter, *http.Request) {})
 	go http.Serve(must(net.Listen("tcp", other)), nil)
 	if os.Args[1] == "grpc" {
@@ -55,7 +55,7 @@ func httpHandler(other string, fails bool) http.Handler {
 		get(client, other+"/stock")
 		get(client, other+"/stock")
 		result := "accepted"
-		if calls.Add(1)%3 == 0 {
+		if requests.Add(1)%3 == 0 {
 			result = "declined"
 		}
 		orders.WithLabelValues(result).Inc()
@@ -67,14 +67,14 @@ func httpHandler(other string, fails bool) http.Handler {
 }
 
 func grpcServer(fails bool) *grpc.Server {
-	answer := func(_ any, stream grpc.ServerStream) error {
+	respond := func(_ any, stream grpc.ServerStream) error {
 		if fails {
 			return status.Error(codes.Internal, "")
 		}
 		return stream.SendMsg(&emptypb.Empty{})
 	}
 	grpcprometheus.EnableHandlingTimeHistogram()
-	return grpc.NewServer(grpc.UnknownServiceHandler(answer), grpc.StreamInterceptor(grpcprometheus.StreamServerInterceptor))
+	return grpc.NewServer(grpc.UnknownServiceHandler(respond), grpc.StreamInterceptor(grpcprometheus.StreamServerInterceptor))
 }
 
 func call(dns, port, service string) {

@@ -1,8 +1,8 @@
-"""A webhook receiver with TLS. It verifies each request with the reference library of Standard Webhooks.
+"""HTTPS webhook receiver that verifies requests with the Standard Webhooks reference library.
 
 usage: receiver.py KEY
 
-It prints its port, and then the body of each request. It answers with the status in the next line of stdin.
+Prints its port, then each request body. Reads each response status from a line of stdin.
 """
 
 import http.server

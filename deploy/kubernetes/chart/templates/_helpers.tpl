@@ -1,11 +1,11 @@
-{{/* The labels that select the Pods of a component. Takes (list $ COMPONENT). */}}
+{{/* Selector labels. Takes (list $ COMPONENT). */}}
 {{- define "trimtab.selector" -}}
 app.kubernetes.io/name: trimtab
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* The labels of an object. Takes (list $ COMPONENT). */}}
+{{/* Common labels. Takes (list $ COMPONENT). */}}
 {{- define "trimtab.labels" -}}
 {{ include "trimtab.selector" . }}
 app.kubernetes.io/version: {{ (first .).Chart.AppVersion | quote }}
@@ -15,7 +15,7 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- end }}
 {{- end }}
 
-{{/* What follows the name of a Service in DNS. */}}
+{{/* DNS suffix for Services. */}}
 {{- define "trimtab.domain" -}}
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
@@ -26,23 +26,23 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{ $name }}-{{ last . }}.{{ $name }}-replicas.{{ include "trimtab.domain" (first .) }}:7070
 {{- end }}
 
-{{/* The addresses of all replicas, with commas. */}}
+{{/* Comma-separated replica addresses. */}}
 {{- define "trimtab.endpoints" -}}
 {{- range $index := until (int .Values.replicas.count) -}}
 {{ if $index }},{{ end }}{{ include "trimtab.address" (list $ (add1 $index)) }}
 {{- end }}
 {{- end }}
 
-{{/* The same as ID=ADDRESS. */}}
+{{/* Comma-separated ID=ADDRESS pairs. */}}
 {{- define "trimtab.peers" -}}
 {{- range $index := until (int .Values.replicas.count) -}}
 {{ if $index }},{{ end }}{{ add1 $index }}={{ include "trimtab.address" (list $ (add1 $index)) }}
 {{- end }}
 {{- end }}
 
-{{/* The fields that all Pods have. Takes (list $ VALUES_OF_THE_COMPONENT). */}}
+{{/* Common Pod fields. Takes (list $ COMPONENT_VALUES). */}}
 {{- define "trimtab.pod" -}}
-# The variables of a Service named trimtab would look like settings.
+# Service link variables (TRIMTAB_*) would be mistaken for settings.
 enableServiceLinks: false
 securityContext: {{ toJson (first .).Values.podSecurityContext }}
 {{- with (first .).Values.image.pullSecrets }}
@@ -58,7 +58,7 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
-{{/* The fields that all containers have. Takes (list $ VALUES_OF_THE_COMPONENT). */}}
+{{/* Common container fields. Takes (list $ COMPONENT_VALUES). */}}
 {{- define "trimtab.container" -}}
 {{- $image := (first .).Values.image -}}
 image: {{ (last .).image | default (print $image.repository ":" ($image.tag | default (first .).Chart.AppVersion)) | quote }}
@@ -71,7 +71,7 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{/* Prefers different zones and nodes for the Pods of a component. Takes (list $ COMPONENT). */}}
+{{/* Spreads a component's Pods across zones and nodes where possible. Takes (list $ COMPONENT). */}}
 {{- define "trimtab.spreading" -}}
 preferredDuringSchedulingIgnoredDuringExecution:
   {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}

@@ -3,7 +3,7 @@
   "private_key_file" (print $tls "/tls.key") "refresh_interval" "60s" | toJson }}
 {{- range .Values.sync.namespaces }}
 ---
-# The environment of a caller, for `envFrom`. The caller mounts its own certificate at {{ $tls }}.
+# Caller environment, for `envFrom`. Callers mount their own certificate at {{ $tls }}.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -13,7 +13,7 @@ metadata:
 data:
   TRIMTAB_ENDPOINTS: {{ include "trimtab.endpoints" $ | quote }}
   TRIMTAB_TLS: {{ $tls }}
-  # As `trimtab xds bootstrap` prints it.
+  # Matches the output of `trimtab xds bootstrap`.
   GRPC_XDS_BOOTSTRAP_CONFIG: |
     {
       "xds_servers": [{

@@ -22,7 +22,7 @@ spec:
   isCA: true
   commonName: Trimtab CA
   duration: 87600h
-  # With a new key, the certificates from before and after a renewal would not trust each other.
+  # Rotating the key would break trust between certificates issued before and after a renewal.
   privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Never }
   issuerRef: { name: {{ $name }}-self-signed }
 ---
@@ -61,7 +61,7 @@ spec:
   secretName: {{ $name }}-{{ $owner }}
   uris: ["spiffe://trimtab/{{ $role }}"]
   {{- if eq $owner "replica" }}
-  # For xDS clients and Prometheus, which verify the name that they connect to.
+  # xDS clients and Prometheus verify the hostname.
   dnsNames:
     {{- range $host := list $name (print $name "-replicas") (print "*." $name "-replicas") }}
     {{- range list "" (print "." $namespace) (print "." $namespace ".svc") (print "." (include "trimtab.domain" $)) }}
@@ -73,7 +73,7 @@ spec:
   usages: [digital signature, client auth]
   {{- end }}
   duration: 2160h
-  # Trimtab raises an alarm when 30 % of the duration is left.
+  # Renew before Trimtab's alarm fires, at 30% of the lifetime remaining.
   renewBefore: 1080h
   privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Always }
   issuerRef: {{ $.Values.certManager.issuerRef | default (dict "name" (print $name "-ca")) | toJson }}

@@ -5,16 +5,16 @@
 {{- $seen := dict }}
 {{- range $values.hosts }}
 {{- if hasKey $seen (print .namespace "/" .host) }}
-{{- fail (printf "gateway.hosts has %s twice. Give each service a host of its own" .host) }}
+{{- fail (printf "gateway.hosts lists %s twice. Each service needs its own host" .host) }}
 {{- end }}
 {{- $_ := set $seen (print .namespace "/" .host) true }}
 {{- if not (has .namespace $values.namespaces) }}
-{{- fail (printf "gateway.hosts has %s in namespace %s. Add that to gateway.namespaces" .host .namespace) }}
+{{- fail (printf "gateway.hosts lists %s in namespace %s, which is missing from gateway.namespaces" .host .namespace) }}
 {{- end }}
 {{- end }}
 {{- range $namespace := $values.namespaces }}
 {{- if not (has $namespace $.Values.sync.namespaces) }}
-{{- fail (printf "gateway.namespaces has %s. Add it to sync.namespaces" $namespace) }}
+{{- fail (printf "gateway.namespaces lists %s, which is missing from sync.namespaces" $namespace) }}
 {{- end }}
 ---
 apiVersion: apps/v1
@@ -23,11 +23,11 @@ metadata:
   name: {{ $name }}
   namespace: {{ quote $namespace }}
   labels: {{- $labels | nindent 4 }}
-  # Services of the team point here. A rollback of the chart must not end their calls.
+  # Application Services point here, so a chart rollback must not delete the gateway.
   annotations: { helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false" }
 spec:
   replicas: {{ $values.replicas }}
-  # An old Pod stops only when a new one has routes.
+  # Keep old Pods until their replacements have routes.
   strategy: { rollingUpdate: { maxUnavailable: 0, maxSurge: 100% } }
   selector:
     matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
@@ -53,7 +53,7 @@ spec:
             - --gateway={{ $.Values.sync.source }}/{{ $namespace }}
             - --listen=0.0.0.0:8080
             - --ingress-listen=0.0.0.0:8081
-            # It keeps the X-Forwarded-Proto of an ingress, as a Service does.
+            # Preserve the ingress's X-Forwarded-Proto, as a plain Service would.
             - --trusted-proxies=1
             - --servers={{ $.Release.Name }}-xds.{{ include "trimtab.domain" $ }}:7080
             - --tls=/etc/trimtab/tls
@@ -83,16 +83,16 @@ spec:
             - --log-level
             - warning
           ports: [{ name: gateway, containerPort: 8080 }, { name: ingress, containerPort: 8081 }]
-          # Ready: it has routes. It keeps them while the registry is away.
+          # Ready once Envoy has routes, which it keeps if the registry becomes unavailable.
           readinessProbe: { httpGet: { port: gateway, path: /trimtab/ready }, periodSeconds: 2, timeoutSeconds: 3 }
-          # Envoy asks each caller to connect again after 20 s.
+          # Envoy asks callers to reconnect after 20 s.
           lifecycle: { preStop: { sleep: { seconds: {{ $values.drainSeconds }} } } }
           volumeMounts: *mounts
       volumes:
         - { name: tls, secret: { secretName: {{ $name }}, defaultMode: 0440 } }
         - { name: config, emptyDir: {} }
 ---
-# The backend for an Ingress. Its port serves only gateway.hosts, whatever Host header a visitor sends.
+# Ingress backend. Serves only gateway.hosts, whatever Host header an external client sends.
 apiVersion: v1
 kind: Service
 metadata:

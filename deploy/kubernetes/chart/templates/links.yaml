@@ -9,7 +9,7 @@ metadata:
   namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "trimtab.labels" $component | nindent 4 }}
 spec:
-  # The registry makes one active. The other waits.
+  # The registry picks one to be active, and the other stands by.
   replicas: 2
   selector:
     matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}

@@ -3,7 +3,7 @@
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- $installed := dig "metadata" "annotations" "trimtab/replicas" "" (first .spec.volumeClaimTemplates) }}
 {{- if ne $installed (toString $values.count) }}
-{{- fail (printf "replicas.count is %v, but this registry has %s replicas. Another count can end its quorum. Set replicas.count=%s" $values.count $installed $installed) }}
+{{- fail (printf "replicas.count is %v, but this registry has %s replicas. Changing the count could break quorum. Set replicas.count=%s" $values.count $installed $installed) }}
 {{- end }}
 {{- end }}
 apiVersion: apps/v1
@@ -14,10 +14,10 @@ metadata:
   labels: {{- include "trimtab.labels" $component | nindent 4 }}
 spec:
   replicas: {{ $values.count }}
-  # The number of a Pod is the id of its replica, and ids begin at 1.
+  # Pod ordinals are used as replica IDs, which start at 1.
   ordinals: { start: 1 }
   serviceName: {{ .Release.Name }}-replicas
-  # The replicas create the cluster when all of them run.
+  # Bootstrapping the cluster requires every replica to be running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
@@ -76,15 +76,17 @@ spec:
             - { name: grpc, containerPort: 7070 }
             - { name: xds, containerPort: 7080 }
             - { name: http, containerPort: 7090 }
-          # Ready: a member that has caught up since its start. It stays ready without a quorum, and serves routes.
+          # Ready once the replica has joined and caught up. It stays ready and serves routes if
+          # quorum is lost.
           readinessProbe:
             httpGet: { scheme: HTTPS, port: http, path: /readyz }
-            # DNS keeps the old address of a Pod for 30 s. The next replica may stop only when all know the new one.
-            # minReadySeconds is not enough: evictions ignore it, and so do some versions with the policy Parallel.
+            # DNS caches a Pod's old address for 30 s, and the next replica must not stop until that
+            # expires. minReadySeconds isn't enough: evictions ignore it, as do some Kubernetes
+            # versions under the Parallel policy.
             initialDelaySeconds: 35
             periodSeconds: 2
             timeoutSeconds: 3
-          # Alive: the process answers, also while it waits for `trimtab cluster readmit`.
+          # Passes whenever the process responds, even while awaiting `trimtab cluster readmit`.
           livenessProbe: { httpGet: { scheme: HTTPS, port: http, path: /livez }, timeoutSeconds: 5, failureThreshold: 6 }
           volumeMounts:
             - { name: data, mountPath: /var/lib/trimtab }
@@ -99,7 +101,8 @@ spec:
         - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
-    # This template cannot change. So the apiserver also refuses another count from tools without `lookup`, such as Argo CD.
+    # This template is immutable, so the API server rejects count changes even from tools without
+    # `lookup`, such as Argo CD.
     - metadata: { name: data, annotations: { trimtab/replicas: {{ quote $values.count }} } }
       spec:
         accessModes: [ReadWriteOnce]

@@ -1,5 +1,5 @@
 {{- if .Values.serviceMonitor.enabled }}
-{{- $secret := required "serviceMonitor.secretName must name a Secret with the certificate of a reader" .Values.serviceMonitor.secretName }}
+{{- $secret := required "serviceMonitor.secretName must name a Secret containing a reader certificate" .Values.serviceMonitor.secretName }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -7,7 +7,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ merge (include "trimtab.labels" (list . "replica") | fromYaml) .Values.serviceMonitor.labels | toJson }}
 spec:
-  # The alerts and the dashboard expect the job trimtab.
+  # The alerts and dashboard expect job="trimtab".
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: {{- include "trimtab.selector" (list . "replica") | nindent 6 }}

@@ -1,5 +1,5 @@
 {{- $component := list . "replica" }}
-# One address for the ready replicas: for xDS clients and the HTTP API.
+# Load balances xDS and HTTP API clients across ready replicas.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
     - { name: xds, port: 7080, appProtocol: tls }
     - { name: http, port: 7090, appProtocol: https }
 ---
-# A name for each replica.
+# Gives each replica a stable DNS name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -22,13 +22,13 @@ metadata:
   labels: {{- include "trimtab.labels" $component | nindent 4 }}
 spec:
   clusterIP: None
-  # A replica becomes ready only after it has reached the others by these names.
+  # Replicas must reach each other by these names before they can become ready.
   publishNotReadyAddresses: true
   selector: {{- include "trimtab.selector" $component | nindent 4 }}
   ports:
     - { name: grpc, port: 7070, appProtocol: tls }
 ---
-# For gateways. A replica opens this port when it has caught up, which is long before its Pod is Ready.
+# Used by gateways. A replica opens this port once it has caught up, well before its Pod is Ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -7,7 +7,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "trimtab.labels" $component | nindent 4 }}
 spec:
-  # The registry makes one active. The other waits.
+  # The registry picks one to be active, and the other stands by.
   replicas: 2
   selector:
     matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
@@ -38,7 +38,7 @@ spec:
             {{- range $values.env }}
             - {{ toJson . }}
             {{- end }}
-          # Ready: the registry has accepted its name and its certificate.
+          # Ready once the registry has accepted the source name and certificate.
           readinessProbe: { tcpSocket: { port: 7091 }, periodSeconds: 2 }
           volumeMounts:
             - { name: tls, mountPath: /etc/trimtab/tls, readOnly: true }

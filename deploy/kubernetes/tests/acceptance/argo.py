@@ -1,4 +1,4 @@
-"""The checks with the controller of Argo Rollouts. Each begins and ends with `run.stable` as the only release with calls."""
+"""Argo Rollouts checks. Each starts and ends with all traffic on `run.stable`."""
 
 import random
 import signal
@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 
 import cart
-import stage
+import fixture
 from commands import Failed, follow_guide, kubectl, require, trimtab, trimtab_json, until
 
 
@@ -17,7 +17,7 @@ def ship_and_revert(run):
         cart.await_share(name, 50)
         cart.await_end(run, "Healthy", version)
     cart.await_pods(3)
-    return "both were judged, and the old Pods are gone"
+    return "both were analyzed, and the old Pods are gone"
 
 
 def late_rollback(run):
@@ -26,15 +26,15 @@ def late_rollback(run):
     cart.await_end(run, "Degraded", run.stable)
     cart.await_pods(3)
     cart.at_all_requests(run)
-    with stage.syncs_stopped():
+    with fixture.syncs_stopped():
         trimtab("rollback cart --no-wait")
         cart.require_only(run, run.stable)
         require(len(cart.pods()) == 6, "Argo has removed Pods")
     cart.await_end(run, "Degraded", run.stable)
-    return "at 100%, with and without a sync"
+    return "at 100%, with and without a sync controller"
 
 
-def commands_of_argo(run):
+def argo_commands(run):
     version, name = cart.at_all_requests(run)
     cart.patch_status(abort=True)
     cart.await_end(run, "Degraded", run.stable)
@@ -50,11 +50,11 @@ def commands_of_argo(run):
 
 
 def commit_before_teardown(run):
-    """The second round lets the Pods of the old release crash first, as in an incident."""
+    """The second round simulates an incident by crashing the old release's Pods first."""
     for kind, breaks_old_pods in [("good", False), ("bad", True)]:
         shipped, name = cart.at_all_requests(run)
         old, old_version = cart.status()["stableRS"], run.stable
-        calls = run.cart_traffic.from_now()
+        requests = run.cart_traffic.from_now()
         if breaks_old_pods:
             cart.shop(f"set env replicaset/cart-{old} FAILS=invalid")
             cart.shop(f"delete pods --selector rollouts-pod-template-hash={old} --wait=false")
@@ -69,12 +69,12 @@ def commit_before_teardown(run):
             cart.await_event(f"Not judged: {third}")
         else:
             cart.await_end(run, "Degraded", shipped)
-        calls.require_none_to(old_version)
+        requests.require_none_to(old_version)
         cart.await_pods(3)
-    return "both commits were compared with the shipped release, and the old one got no call"
+    return "both commits were compared with the shipped release, and the old one got no traffic"
 
 
-def way_out(run):
+def remove_argo(run):
     if cart.status()["phase"] != "Healthy":
         cart.commit(run.stable)
         cart.await_end(run, "Healthy", run.stable)
@@ -82,21 +82,25 @@ def way_out(run):
     cart.await_share("main", 100)
     cart.await_pods(3)
     cart.require_only(run, run.stable)
-    return "the Deployment has all calls again"
+    return "the Deployment has all traffic again"
 
 
 def restart_and_autoscaler(run):
     _, name = cart.at_all_requests(run)
     selection = "--namespace shop --selector app=cart"
-    before, now = stage.pod_names(selection), time.strftime("%FT%TZ", time.gmtime())
+    before, now = fixture.pod_names(selection), time.strftime("%FT%TZ", time.gmtime())
     cart.shop(f"""patch rollout cart --type merge --patch '{{"spec": {{"restartAt": "{now}"}}}}'""")
-    until("all Pods are replaced", lambda: not before & stage.pod_names(selection), 400, 2)
-    # The cluster has no metrics, so the autoscaler acts by its minimum.
+    until("all Pods are replaced", lambda: not before & fixture.pod_names(selection), 400, 2)
+    # The cluster has no metrics, so drive the autoscaler through its minimum.
     cart.shop("autoscale rollout cart --min 5 --max 8")
     run.cleanup.callback(cart.shop, "scale rollout cart --replicas 3")
     run.cleanup.callback(cart.shop, "delete horizontalpodautoscaler cart")
     groups = [name, cart.status()["stableRS"]]
-    until("both releases have 5 Pods", lambda: all(cart.group(each)["ready"] == 5 for each in groups), interval=2)
+    until(
+        "both releases have 5 Pods",
+        lambda: all(cart.group(each)["ready"] == 5 for each in groups),
+        interval=2,
+    )
     trimtab("rollback cart --no-wait")
     cart.await_end(run, "Degraded", run.stable)
     return "at 100%, both releases were restarted and scaled to 5 Pods; then a rollback"
@@ -119,17 +123,17 @@ def killed_syncs(run):
     def kill():
         while not done.wait(random.uniform(2, 25)):
             with suppress(Failed):
-                pod = stage.source()["active"]
-                stage.send_signal(pod, signal.SIGKILL)
+                pod = fixture.source()["active"]
+                fixture.send_signal(pod, signal.SIGKILL)
                 kills.append(pod)
-                # The kubelet would wait longer before each restart.
+                # Delete the Pod to avoid the kubelet's restart backoff.
                 kubectl(f"--namespace trimtab delete pod {pod} --wait=false")
 
     kinds = ["good", "bad"] * run.release_pairs
     done, kills, names = threading.Event(), [], []
     killer = threading.Thread(target=kill)
     killer.start()
-    for undo in [stage.await_syncs, killer.join, done.set]:
+    for undo in [fixture.await_syncs, killer.join, done.set]:
         run.cleanup.callback(undo)
     for kind in random.sample(kinds, len(kinds)):
         version = cart.new_version(kind)
@@ -141,8 +145,10 @@ def killed_syncs(run):
     counts = list(map(starts, names))
     require(counts == [1] * len(kinds), f"starts of each release: {counts}; {len(kills)} kills")
     pairs = run.release_pairs
-    return f"{pairs} good and {pairs} bad releases ended right, with one rollout each; {len(kills)} kills"
+    return f"{pairs} good and {pairs} bad releases ended as expected, with one rollout each; {len(kills)} kills"
 
 
 def starts(name):
-    return sum(change.get("subject") == f"{name} starting" for change in trimtab_json("history cart"))
+    return sum(
+        change.get("subject") == f"{name} starting" for change in trimtab_json("history cart")
+    )

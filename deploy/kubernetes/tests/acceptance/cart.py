@@ -1,11 +1,12 @@
-"""Reads and changes the service cart of docs/start/kubernetes.md: a Rollout behind the gateway."""
+"""Helpers for the cart service from docs/start/kubernetes.md, a Rollout behind the gateway."""
 
 import itertools
 import json
 
 from commands import kubectl, kubectl_json, require, trimtab_json, until
 
-# These checks are about what follows a verdict. So a release needs no proof, and a busy machine holds none.
+# These checks cover what happens after a verdict, so don't let missing data or a busy machine hold
+# a rollout.
 PLAN = "--steps 50% --step-time 2s --bake 10s --if-no-data continue --ignore latency,service"
 GATEWAYS = 2
 NUMBERS = itertools.count(1)
@@ -20,8 +21,10 @@ def status():
 
 
 def patch_status(**fields):
-    """As the command line of Argo does."""
-    shop(f"patch rollout cart --subresource status --type merge --patch '{json.dumps({'status': fields})}'")
+    """Patches the Rollout's status the way the Argo CLI does."""
+    shop(
+        f"patch rollout cart --subresource status --type merge --patch '{json.dumps({'status': fields})}'"
+    )
 
 
 def pods():
@@ -29,7 +32,7 @@ def pods():
 
 
 def events():
-    """Those of the sync, each as `REASON: MESSAGE`."""
+    """Returns the sync controller's Events as `REASON: MESSAGE`."""
     selector = "involvedObject.kind=Rollout,source=trimtab-kubernetes"
     found = kubectl_json(f"--namespace shop get events --field-selector {selector}")["items"]
     return [f"{event['reason']}: {event['message']}" for event in found]
@@ -40,11 +43,18 @@ def await_event(text):
 
 
 def group(name):
-    return next((each for each in trimtab_json("status cart")["groups"] if each["name"] == name), {})
+    return next(
+        (each for each in trimtab_json("status cart")["groups"] if each["name"] == name), {}
+    )
 
 
 def await_share(name, percent):
-    until(f"{name} has {percent}%", lambda: group(name).get("intended_basis_points") == percent * 100, 240, 1)
+    until(
+        f"{name} has {percent}%",
+        lambda: group(name).get("intended_basis_points") == percent * 100,
+        240,
+        1,
+    )
 
 
 def new_version(kind="good"):
@@ -52,16 +62,18 @@ def new_version(kind="good"):
 
 
 def commit(version, flags="--teardown-after 1s"):
-    """Changes the template. Returns the group of the new Pods."""
+    """Updates the Pod template and returns the new group's name."""
     before = status()["currentPodHash"]
     shop(f"annotate rollout cart --overwrite trimtab/rollout='{PLAN} {flags}'")
-    shop(f"set env deployment/cart VERSION={version} FAILS={'50%' if version.startswith('bad') else '0%'}")
+    shop(
+        f"set env deployment/cart VERSION={version} FAILS={'50%' if version.startswith('bad') else '0%'}"
+    )
     until("Argo sees the commit", lambda: status()["currentPodHash"] != before, interval=1)
     return status()["currentPodHash"]
 
 
 def at_all_requests(run):
-    """Ships a new version, and keeps the old Pods. Returns the version and its group."""
+    """Ships a new version but keeps the old Pods. Returns the version and its group."""
     version = new_version()
     name = commit(version, "--teardown-after 1h")
     await_share(name, 100)
@@ -80,7 +92,7 @@ def require_only(run, version):
 
 
 def await_end(run, phase, version):
-    """Waits until Argo has this phase. `version` must then be stable, and have all calls."""
+    """Waits for `phase`, then checks that `version` is stable and receives all traffic."""
     until(f"the phase {phase}", lambda: status()["phase"] == phase, 300, 2)
     await_share(status()["stableRS"], 100)
     require_only(run, version)

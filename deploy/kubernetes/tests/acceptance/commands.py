@@ -1,4 +1,4 @@
-"""Runs commands, and waits for conditions. All commands and their output go to logs/commands.log."""
+"""Command and polling helpers. Commands and their output are logged to logs/commands.log."""
 
 import json
 import re
@@ -10,13 +10,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[4]
 COMMAND_SECONDS_MAX = 600
-# A reader types the next command after `port-forward` has opened its port. A script must wait for that.
+# Unlike someone following the guide, a script has to wait for `port-forward` to start listening.
 PORT_FORWARD = re.compile(r"port-forward \S+ (?P<port>\d+).*&\n")
 AWAIT_PORT = r'until [ -n "$(ss --no-header --listening --tcp sport = :\g<port>)" ]; do kill -0 $!; sleep 0.1; done\n'
 
 
 class Failed(Exception):
-    """A check did not pass."""
+    """Raised when a check fails."""
 
 
 def require(condition, message):
@@ -25,12 +25,15 @@ def require(condition, message):
 
 
 def until(what, probe, seconds=120, interval=0.5):
-    """Waits until `probe` returns true. Returns the seconds that this took."""
-    began = time.monotonic()
+    """Polls until `probe` returns true, and returns the elapsed seconds."""
+    started_at = time.monotonic()
     while not probe():
-        require(time.monotonic() - began < seconds, f"not within {seconds} s: {what}")
+        require(
+            time.monotonic() - started_at < seconds,
+            f"timed out after {seconds} s waiting for: {what}",
+        )
         time.sleep(interval)
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
 def log(name):
@@ -38,17 +41,22 @@ def log(name):
 
 
 def start(name, command, **options):
-    """Starts a program with pipes for stdin and stdout. Its errors go to the log `name`."""
+    """Spawns a process with piped stdin and stdout, logging stderr under `name`."""
     with log(name) as errors:
         return subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, **options
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            text=True,
+            **options,
         )
 
 
 def execute(command, stdin="", may_fail=False):
-    """Runs a command to its end. Returns the CompletedProcess."""
-    line, began = shlex.join(map(str, command)), time.strftime("%T")
-    # With pipes, this would also wait for the jobs that a shell leaves in the background.
+    """Runs a command and returns its CompletedProcess."""
+    line, started_at = shlex.join(map(str, command)), time.strftime("%T")
+    # Use files, because pipes would also wait for a shell's background jobs.
     with tempfile.TemporaryFile("a+") as stdout, tempfile.TemporaryFile("a+") as stderr:
         limited = ["timeout", "--foreground", str(COMMAND_SECONDS_MAX), *command]
         done = subprocess.run(limited, input=stdin, stdout=stdout, stderr=stderr, text=True)
@@ -57,10 +65,13 @@ def execute(command, stdin="", may_fail=False):
         done.stdout, done.stderr = stdout.read(), stderr.read()
     with log("commands") as file:
         file.write(
-            f"{began} {line}\n{done.stdout[:5000]}{done.stderr}{time.strftime('%T')} exit code {done.returncode}\n"
+            f"{started_at} {line}\n{done.stdout[:5000]}{done.stderr}{time.strftime('%T')} exit code {done.returncode}\n"
         )
     problem = " ".join((done.stderr or done.stdout).split())[-400:]
-    require(may_fail or done.returncode == 0, f"exit code {done.returncode} of {line.splitlines()[0]}: {problem}")
+    require(
+        may_fail or done.returncode == 0,
+        f"exit code {done.returncode} of {line.splitlines()[0]}: {problem}",
+    )
     return done
 
 
@@ -81,10 +92,21 @@ def trimtab_json(line):
 
 
 def follow_guide(*headings):
-    """Runs the shell blocks below these headings of the pages about Kubernetes, in one shell."""
-    page = "".join(path.read_text() for path in sorted(ROOT.glob("docs/*/kubernetes*.md"), reverse=True))
-    sections = dict(section.split("\n", 1) for section in re.split(r"^#+ ", page, flags=re.MULTILINE)[1:])
-    blocks = [block for heading in headings for block in re.findall(r"```sh\n(.*?)```", sections[heading], re.DOTALL)]
-    require(len(blocks) >= len(headings), f"docs/start/kubernetes.md has too few commands below {headings}")
+    """Runs the shell blocks under these headings of the Kubernetes guides in a single shell."""
+    page = "".join(
+        path.read_text() for path in sorted(ROOT.glob("docs/*/kubernetes*.md"), reverse=True)
+    )
+    sections = dict(
+        section.split("\n", 1) for section in re.split(r"^#+ ", page, flags=re.MULTILINE)[1:]
+    )
+    blocks = [
+        block
+        for heading in headings
+        for block in re.findall(r"```sh\n(.*?)```", sections[heading], re.DOTALL)
+    ]
+    require(
+        len(blocks) >= len(headings),
+        f"docs/start/kubernetes.md has too few commands below {headings}",
+    )
     script = PORT_FORWARD.sub(rf"\g<0>{AWAIT_PORT}", "".join(blocks))
     execute(["bash", "-euo", "pipefail", "-c", script])

@@ -1,4 +1,4 @@
-"""The checks of the gateway, and the rest of docs/start/kubernetes.md."""
+"""Checks for the gateway and the remainder of docs/start/kubernetes.md."""
 
 import http.client
 import sys
@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import cart
-import stage
+import fixture
 from commands import execute, follow_guide, kubectl, kubectl_json, require, trimtab, until
 from traffic import Traffic
 
@@ -30,13 +30,16 @@ def get(host, service="cart", **headers):
 def guide(run):
     follow_guide("Register Pods")
     cart.shop("rollout status deployment/cart")
-    until("the Service works", lambda: not execute(["curl", "cart.shop.svc.cluster.local"], may_fail=True).returncode)
-    # The server of the example drops its connections at SIGTERM. So a pool that is still connected to it would fail.
+    until(
+        "the Service works",
+        lambda: not execute(["curl", "cart.shop.svc.cluster.local"], may_fail=True).returncode,
+    )
+    # The example server drops connections on SIGTERM, which would fail a pooled caller.
     moved = Traffic({"during the move": CALLERS["short name"]}, RATE)
     moved.start({})
-    calls = moved.from_now()
+    requests = moved.from_now()
     follow_guide("Point the Service at the gateway")
-    numbers = calls.require_no_failure()
+    numbers = requests.require_no_failure()
     moved.stop()
     run.cart_traffic = Traffic(CALLERS, RATE)
     run.cart_traffic.start({})
@@ -45,51 +48,73 @@ def guide(run):
     cart.await_end(run, "Degraded", "two")
     for text in ["Step 1 of 2", "Step 2 of 2", "Completed:"]:
         cart.await_event(text)
-    return f"{numbers}; " + "; ".join(event for event in cart.events() if event.startswith(("Completed", "RolledBack")))
+    return f"{numbers}; " + "; ".join(
+        event for event in cart.events() if event.startswith(("Completed", "RolledBack"))
+    )
 
 
 def hosts_and_update(run):
-    before = stage.pod_names(PODS)
+    before = fixture.pod_names(PODS)
     public = '[{"host": "shop.example.com", "namespace": "shop", "service": "cart"}]'
     upgrade = "helm upgrade trimtab deploy/kubernetes/chart --namespace=trimtab --reuse-values --wait --set-json"
     execute([*upgrade.split(), f"gateway.hosts={public}"])
     version = cart.new_version()
     name = cart.commit(version, "--pause-at 50%")
     cart.await_share(name, 50)
-    until("the old gateways have ended", lambda: not before & stage.pod_names(PODS), interval=2)
+    until(
+        "the old gateways have terminated", lambda: not before & fixture.pod_names(PODS), interval=2
+    )
 
     def releases(host):
         return {get(host, **{"trimtab-bucket": "0"})[1] for _ in range(30)}
 
     for host in ["cart", "cart.shop:8080", "cart.shop.svc"]:
         require(releases(host) == {version}, f"{host} ignores the bucket")
-    require(releases("shop.example.com") == {version, run.stable}, "a visitor has chosen a bucket")
+    require(
+        releases("shop.example.com") == {version, run.stable},
+        "an external client was able to choose its bucket",
+    )
     for host, expected in [("shop.example.com", 200), ("cart", 404), ("cart.shop.svc", 404)]:
         code, _, body = get(host, service="trimtab-ingress")
-        require(code == expected, f"at the port for an ingress, {host} gets {code} {body}")
+        require(code == expected, f"at the ingress port, {host} gets {code} {body}")
     trimtab("rollback cart --no-wait")
     cart.await_end(run, "Degraded", run.stable)
     for host in ["10.96.0.99", f"{name}.cart", "cart.outlet"]:
         code, _, body = get(host)
         require(code == 404 and "Host header" in body, f"{host} gets {code} {body}")
-    return "an update of the gateway; 3 internal names obey the bucket, a public one does not, and 3 others get 404; the port for an ingress serves only the public one"
+    return "an update of the gateway; 3 internal names obey the bucket, a public one does not, and 3 others get 404; the ingress port serves only the public one"
 
 
 def start_without_registry(run):
     def new_pods():
-        return [pod for pod in kubectl_json(f"get pods {PODS}")["items"] if pod["metadata"]["name"] not in before]
+        return [
+            pod
+            for pod in kubectl_json(f"get pods {PODS}")["items"]
+            if pod["metadata"]["name"] not in before
+        ]
 
-    before = stage.pod_names(PODS)
+    before = fixture.pod_names(PODS)
     kubectl("--namespace trimtab scale statefulset/trimtab --replicas 0")
     try:
-        until("the replicas end", lambda: not stage.pod_names(stage.REPLICA_PODS), interval=1)
+        until(
+            "the replicas terminate",
+            lambda: not fixture.pod_names(fixture.REPLICA_PODS),
+            interval=1,
+        )
         cart.shop("rollout restart deployment/trimtab-gateway")
-        # Longer than Envoy waits for its first clusters and listeners.
+        # Outlast Envoy's initial fetch timeout for clusters and listeners.
         time.sleep(45)
-        require(new_pods() and not any(map(stage.is_ready, new_pods())), "a gateway without routes is Ready")
+        require(
+            new_pods() and not any(map(fixture.is_ready, new_pods())),
+            "a gateway without routes is Ready",
+        )
     finally:
         kubectl("--namespace trimtab scale statefulset/trimtab --replicas 3")
-    seconds = until("the new gateways are Ready", lambda: all(map(stage.is_ready, new_pods())), interval=1)
-    until("the old gateways have ended", lambda: not before & stage.pod_names(PODS), interval=2)
-    stage.await_syncs()
+    seconds = until(
+        "the new gateways are Ready", lambda: all(map(fixture.is_ready, new_pods())), interval=1
+    )
+    until(
+        "the old gateways have terminated", lambda: not before & fixture.pod_names(PODS), interval=2
+    )
+    fixture.await_syncs()
     return f"the old Pods served; the new ones were Ready {seconds:.0f} s after the replicas were created"

@@ -1,4 +1,4 @@
-"""Calls the Service cart, without retries and without Trimtab. Prints a line of JSON for each call.
+"""Plain HTTP client for the cart Service. Never retries, and prints a JSON line per request.
 
 usage: http_caller.py HOST_HEADER close|keep-alive REQUESTS_PER_SECOND
 """
@@ -17,10 +17,12 @@ host, mode, rate = sys.argv[1:]
 address, local = socket.gethostbyname("cart.shop.svc.cluster.local"), threading.local()
 
 
-def call(number, began):
-    connection = vars(local).setdefault("connection", http.client.HTTPConnection(address, timeout=20))
+def call(number, started_at):
+    connection = vars(local).setdefault(
+        "connection", http.client.HTTPConnection(address, timeout=20)
+    )
     release = None
-    # As each connection pool does, drop a connection that the server has closed.
+    # Like any connection pool, discard connections that the server has closed.
     if connection.sock and select.select([connection.sock], [], [], 0)[0]:
         connection.close()
     try:
@@ -31,7 +33,9 @@ def call(number, began):
     except (OSError, http.client.HTTPException) as failure:
         error = repr(failure)
         connection.close()
-    line = json.dumps({"number": number, "started_at": began, "release": release, "error": error})
+    line = json.dumps(
+        {"number": number, "started_at": started_at, "release": release, "error": error}
+    )
     print(line + "\n", end="", flush=True)
 
 

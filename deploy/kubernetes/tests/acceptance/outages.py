@@ -1,100 +1,114 @@
-"""The checks in which the sync or a part of Kubernetes is away."""
+"""Checks for sync controller and Kubernetes control plane outages."""
 
 import signal
 import time
 from contextlib import contextmanager
 
-import stage
+import fixture
 from commands import ROOT, execute, kubectl, kubectl_json, require, until
 
 CONTROL_PLANE_SECONDS = 90
-# In this time a sync has sent all that it has to send.
-QUIET_SECONDS = 10
+# Long enough for a sync controller to send any pending updates.
+SETTLE_SECONDS = 10
 
 
 def no_sync(run):
-    stage.add_web_pod(run, "stays")
-    stage.add_web_pod(run, "goes")
-    instances = stage.instances("catalog")
-    with stage.syncs_stopped():
-        began = time.monotonic()
-        alarm = until("the alarm source_stale", lambda: stage.has_alarm("source_stale"), interval=1)
+    fixture.add_web_pod(run, "stays")
+    fixture.add_web_pod(run, "goes")
+    instances = fixture.instances("catalog")
+    with fixture.syncs_stopped():
+        started_at = time.monotonic()
+        alarm = until(
+            "the source_stale alarm", lambda: fixture.has_alarm("source_stale"), interval=1
+        )
         run.checks_without_sync()
-        time.sleep(max(0, began + run.outage - time.monotonic()))
-        until("the alarm source_stale at the end", lambda: stage.has_alarm("source_stale"))
-        require(stage.instances("catalog") == instances, "the instances changed without a sync")
-        before, outage = stage.revisions(), time.monotonic() - began
-    time.sleep(QUIET_SECONDS)
-    require(stage.revisions() == before, f"the restart changed the revisions from {before} to {stage.revisions()}")
+        time.sleep(max(0, started_at + run.outage - time.monotonic()))
+        until("the source_stale alarm at the end", lambda: fixture.has_alarm("source_stale"))
+        require(
+            fixture.instances("catalog") == instances,
+            "the instances changed without a sync controller",
+        )
+        before, outage = fixture.revisions(), time.monotonic() - started_at
+    time.sleep(SETTLE_SECONDS)
+    require(
+        fixture.revisions() == before,
+        f"the restart changed the revisions from {before} to {fixture.revisions()}",
+    )
 
-    with stage.syncs_stopped():
+    with fixture.syncs_stopped():
         kubectl("--namespace shop delete pod goes")
-        require(stage.instance_of("goes", "web"), "the instance disappeared without a sync")
-    until("the deleted Pod disappears", lambda: not stage.instance_of("goes", "web"))
-    require(stage.instance_of("stays", "web", status="ready"), "the other Pod disappeared too")
+        require(
+            fixture.instance_of("goes", "web"), "the instance disappeared without a sync controller"
+        )
+    until("the deleted Pod disappears", lambda: not fixture.instance_of("goes", "web"))
+    require(fixture.instance_of("stays", "web", status="ready"), "the other Pod disappeared too")
     return (
-        f"no sync for {outage:.0f} s, alarm after {alarm:.0f} s; the restart made 0 revisions; "
+        f"no sync for {outage:.0f} s, alarm after {alarm:.0f} s; the restart created 0 revisions; "
         "a Pod deleted meanwhile disappeared"
     )
 
 
 def update_without_sync(run):
     selection = "--namespace shop --selector trimtab/group=v1"
-    old = stage.pod_names(selection)
-    with stage.syncs_stopped():
+    old = fixture.pod_names(selection)
+    with fixture.syncs_stopped():
         kubectl("--namespace shop rollout restart deployment/catalog-v1")
-        until("a new Pod", lambda: stage.pod_names(selection) - old)
+        until("a new Pod", lambda: fixture.pod_names(selection) - old)
         kubectl(f"wait pods {selection} --for condition=ContainersReady --timeout 2m")
         time.sleep(20)
         pods = kubectl_json(f"get pods {selection}")["items"]
         ready = {
             pod["metadata"]["name"]
             for pod in pods
-            if stage.is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
+            if fixture.is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
         }
         require(ready == old, f"the update did not wait: {ready} are Ready")
-        began = time.monotonic()
-    stage.await_update()
-    # The instance of a Pod that has ended can be gone before the kubelet deletes the Pod.
-    until("the old Pods are deleted", lambda: not old & stage.pod_names(selection), 30)
+        started_at = time.monotonic()
+    fixture.await_update()
+    # A terminated Pod may be deregistered before the kubelet deletes it.
+    until("the old Pods are deleted", lambda: not old & fixture.pod_names(selection), 30)
     return (
         "the update waited 20 s with all old Pods, "
-        f"and was complete {time.monotonic() - began:.0f} s after the start of the syncs"
+        f"and was complete {time.monotonic() - started_at:.0f} s after the start of the sync controllers"
     )
 
 
 def two_syncs(run):
-    """The times of a takeover are only reported. Tests in server/src/instances/sources.rs assert them in simulated time."""
+    """Only reports failover times. server/src/instances/sources.rs tests them in simulated time."""
 
     def set_capacity(capacity):
         kubectl(f"--namespace shop annotate --overwrite pod marker trimtab/capacity={capacity}")
 
-    def await_takeover(began, capacity, other):
+    def await_takeover(started_at, capacity, other):
         set_capacity(capacity)
-        until("the other sync acts", lambda: stage.instance_of("marker", "web", capacity=capacity), interval=0.1)
-        seconds = time.monotonic() - began
-        require(stage.source()["active"] == other, f"{other} is not active")
+        until(
+            "the standby controller takes over",
+            lambda: fixture.instance_of("marker", "web", capacity=capacity),
+            interval=0.1,
+        )
+        seconds = time.monotonic() - started_at
+        require(fixture.source()["active"] == other, f"{other} is not active")
         return seconds
 
-    stage.add_web_pod(run, "marker")
-    before = stage.revisions()
-    time.sleep(2 * QUIET_SECONDS)
-    require(stage.revisions() == before, "idle syncs made a revision")
+    fixture.add_web_pod(run, "marker")
+    before = fixture.revisions()
+    time.sleep(2 * SETTLE_SECONDS)
+    require(fixture.revisions() == before, "idle sync controllers created a revision")
 
-    status, began = stage.source(), time.monotonic()
-    stage.send_signal(status["active"], signal.SIGKILL)
-    killed = await_takeover(began, 101, status["standby"][0])
-    stage.await_syncs()
+    status, started_at = fixture.source(), time.monotonic()
+    fixture.send_signal(status["active"], signal.SIGKILL)
+    killed = await_takeover(started_at, 101, status["standby"][0])
+    fixture.await_syncs()
 
-    status, began = stage.source(), time.monotonic()
-    with stage.frozen(status["active"]):
-        # The frozen sync finds this value first when it continues.
+    status, started_at = fixture.source(), time.monotonic()
+    with fixture.frozen(status["active"]):
+        # The frozen controller sees this stale value first when it resumes.
         set_capacity(102)
-        frozen = await_takeover(began, 103, status["standby"][0])
-        before = stage.revisions()
-    time.sleep(QUIET_SECONDS)
-    require(stage.revisions() == before, "the sync that was frozen made a revision")
-    stage.await_syncs()
+        frozen = await_takeover(started_at, 103, status["standby"][0])
+        before = fixture.revisions()
+    time.sleep(SETTLE_SECONDS)
+    require(fixture.revisions() == before, "the frozen controller created a revision")
+    fixture.await_syncs()
     return (
         f"0 revisions while idle; the other acted {killed:.1f} s after a kill, {frozen:.1f} s after a freeze; "
         "0 late revisions"
@@ -115,32 +129,51 @@ def stopped(run, component):
 
 def control_plane(run):
     def ids():
-        return {instance["id"] for instance in stage.instances("catalog")}
+        return {instance["id"] for instance in fixture.instances("catalog")}
 
     def await_recovery():
-        until("the apiserver answers", lambda: kubectl("get --raw /readyz", may_fail=True).returncode == 0, interval=1)
+        until(
+            "the API server responds",
+            lambda: kubectl("get --raw /readyz", may_fail=True).returncode == 0,
+            interval=1,
+        )
         kubectl("wait node/node --for condition=Ready --timeout 3m")
-        until("all instances are ready", lambda: len(stage.instances("catalog", status="ready")) == 3, 180, 1)
-        stage.await_syncs()
+        until(
+            "all instances are ready",
+            lambda: len(fixture.instances("catalog", status="ready")) == 3,
+            180,
+            1,
+        )
+        fixture.await_syncs()
         require(ids() == before, "the instances changed")
 
     before = ids()
     with stopped(run, "kube-apiserver"):
         alarm = until(
-            "an alarm without the apiserver", lambda: stage.has_alarm("source_stale"), CONTROL_PLANE_SECONDS, 1
+            "an alarm without the apiserver",
+            lambda: fixture.has_alarm("source_stale"),
+            CONTROL_PLANE_SECONDS,
+            1,
         )
     await_recovery()
     with stopped(run, "kubelet"):
-        suspect = until("suspect instances", lambda: len(stage.instances("catalog", status="suspect")) == 3, 180, 1)
+        suspect = until(
+            "suspect instances",
+            lambda: len(fixture.instances("catalog", status="suspect")) == 3,
+            180,
+            1,
+        )
     await_recovery()
 
     binding = "--namespace shop rolebinding/trimtab:trimtab-sync"
     subjects = kubectl(f"get {binding} --output jsonpath={{.subjects}}").stdout
     kubectl(f"""patch {binding} --type merge --patch '{{"subjects": []}}'""")
     try:
-        # The apiserver checks the rights only when a watch begins.
-        revoked = until("an alarm without rights", lambda: stage.has_alarm("source_stale"), 400, 1)
-        require(ids() == before, "the instances changed without rights")
+        # The API server only checks permissions when a watch starts.
+        revoked = until(
+            "an alarm without permissions", lambda: fixture.has_alarm("source_stale"), 400, 1
+        )
+        require(ids() == before, "the instances changed without permissions")
     finally:
         kubectl(f"""patch {binding} --type merge --patch '{{"subjects": {subjects}}}'""")
     await_recovery()

@@ -1,4 +1,4 @@
-"""The checks of the chart and its StatefulSet."""
+"""Checks for the chart and its StatefulSet."""
 
 import itertools
 import json
@@ -7,105 +7,158 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
-import stage
-from commands import execute, follow_guide, kubectl, kubectl_json, require, trimtab, trimtab_json, until
+import fixture
+from commands import (
+    execute,
+    follow_guide,
+    kubectl,
+    kubectl_json,
+    require,
+    trimtab,
+    trimtab_json,
+    until,
+)
 
 CHANGES = itertools.cycle(range(100, 1000))
-# Longer than the liveness probe needs to restart a container.
+# Longer than a failing liveness probe takes to restart a container.
 WAIT_SECONDS = 75
-# How long DNS keeps the old address of a Pod, as in ../node/Corefile.
+# DNS cache TTL, from ../node/Corefile.
 DNS_SECONDS = 30
 
 
 def change(flags="", **options):
-    """Makes a change that does not affect calls."""
+    """Commits a change that doesn't affect traffic."""
     return trimtab(f"policy catalog --eject-after {next(CHANGES)} --no-wait {flags}", **options)
 
 
 def installation(run):
-    began = time.monotonic()
+    started_at = time.monotonic()
     follow_guide("Install")
-    seconds = time.monotonic() - began
-    # At once, and without a second try: `helm install --wait` must not return before there is a quorum.
+    seconds = time.monotonic() - started_at
+    # No waiting or retries: `helm install --wait` must not return before there's a quorum.
     variables = kubectl_json("--namespace shop get configmap trimtab-caller")["data"]
-    operator = {"TRIMTAB_ENDPOINTS": variables["TRIMTAB_ENDPOINTS"], "TRIMTAB_TLS": os.path.abspath("certs/operator")}
+    operator = {
+        "TRIMTAB_ENDPOINTS": variables["TRIMTAB_ENDPOINTS"],
+        "TRIMTAB_TLS": os.path.abspath("certs/operator"),
+    }
     flags = f"--endpoints {operator['TRIMTAB_ENDPOINTS']} --tls certs/operator"
-    caught_up = [replica["caught_up"] for replica in trimtab_json(f"cluster status {flags}")["replicas"]]
-    require(caught_up == [True] * 3, f"helm has returned, but not all replicas have caught up: {caught_up}")
+    caught_up = [
+        replica["caught_up"] for replica in trimtab_json(f"cluster status {flags}")["replicas"]
+    ]
+    require(
+        caught_up == [True] * 3,
+        f"helm has returned, but not all replicas have caught up: {caught_up}",
+    )
     trimtab(f"auth revoke reader/unused {flags}")
-    level = kubectl_json("get namespace trimtab")["metadata"]["labels"].get("pod-security.kubernetes.io/enforce")
+    level = kubectl_json("get namespace trimtab")["metadata"]["labels"].get(
+        "pod-security.kubernetes.io/enforce"
+    )
     require(level == "restricted", f"the Pod Security level is {level}")
-    first, second = (execute("helm template trimtab deploy/kubernetes/chart".split()).stdout for _ in range(2))
+    first, second = (
+        execute("helm template trimtab deploy/kubernetes/chart".split()).stdout for _ in range(2)
+    )
     require(first == second, "two runs of helm template differ")
 
     follow_guide("Reach the registry", "Start the first release", "Call a service")
-    calls = [json.loads(line) for line in kubectl("--namespace shop logs deployment/storefront").stdout.splitlines()]
+    requests = [
+        json.loads(line)
+        for line in kubectl("--namespace shop logs deployment/storefront").stdout.splitlines()
+    ]
     require(
-        calls and not any(call["error"] for call in calls), "the caller of the example has no calls, or failed ones"
+        requests and not any(request["error"] for request in requests),
+        "the example caller sent no requests, or some failed",
     )
     kubectl("--namespace shop delete deployment storefront")
 
     os.environ.update(operator)
     directory = os.path.abspath("certs/storefront")
-    run.traffic.start({name: value.replace(variables["TRIMTAB_TLS"], directory) for name, value in variables.items()})
-    stage.await_syncs()
+    run.traffic.start(
+        {
+            name: value.replace(variables["TRIMTAB_TLS"], directory)
+            for name, value in variables.items()
+        }
+    )
+    fixture.await_syncs()
     run.traffic.from_now().require_only("v1")
     return f"installed in {seconds:.0f} s under restricted, a change succeeded, two renderings are equal"
 
 
 def wrong_values(run):
     upgrade = "helm upgrade trimtab deploy/kubernetes/chart --namespace=trimtab --reuse-values --wait --timeout=40s --set".split()
-    refused = execute([*upgrade, "replicas.count=1"], may_fail=True)
-    require("this registry has 3 replicas" in refused.stderr, f"another count is not refused: {refused.stderr}")
+    rejected = execute([*upgrade, "replicas.count=1"], may_fail=True)
+    require(
+        "this registry has 3 replicas" in rejected.stderr,
+        f"a count change was not rejected: {rejected.stderr}",
+    )
     stuck = execute([*upgrade, "sync.source=wrong"], may_fail=True)
-    require(stuck.returncode != 0 and "trimtab-sync" in stuck.stderr, f"a wrong source passes --wait: {stuck.stderr}")
+    require(
+        stuck.returncode != 0 and "trimtab-sync" in stuck.stderr,
+        f"a wrong source passes --wait: {stuck.stderr}",
+    )
     execute("helm rollback trimtab --namespace=trimtab --wait".split())
-    stage.await_syncs()
-    return "another count is refused, and a wrong source fails the upgrade"
+    fixture.await_syncs()
+    return "a count change is rejected, and a wrong source fails the upgrade"
 
 
 def rolling_restart(run):
-    """The registry keeps its quorum. The time between two changes is only reported, because it depends on the machine."""
+    """Quorum survives the restart. Gaps between writes are machine-dependent, so only reported."""
 
     def pods():
-        return {pod["metadata"]["name"]: pod for pod in kubectl_json(f"get pods {stage.REPLICA_PODS}")["items"]}
+        return {
+            pod["metadata"]["name"]: pod
+            for pod in kubectl_json(f"get pods {fixture.REPLICA_PODS}")["items"]
+        }
 
     def serves(pod):
-        return stage.is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
+        return fixture.is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
 
     def restart():
         kubectl("--namespace trimtab rollout restart statefulset/trimtab")
         kubectl("--namespace trimtab rollout status statefulset/trimtab --timeout 8m")
-        # Until DNS has forgotten the last old address.
+        # Wait for the last stale DNS record to expire.
         time.sleep(DNS_SECONDS + 5)
 
-    kubectl(f"wait pods {stage.REPLICA_PODS} --for condition=Ready --timeout 2m")
+    kubectl(f"wait pods {fixture.REPLICA_PODS} --for condition=Ready --timeout 2m")
     before, ends, changed_without = pods(), [time.monotonic()], set()
     with ThreadPoolExecutor() as pool:
         restarting = pool.submit(restart)
         while not restarting.done():
-            away = set(before) - {name for name, pod in pods().items() if serves(pod)}
-            require(len(away) <= 1, f"{sorted(away)} are away at the same time")
+            unavailable = set(before) - {name for name, pod in pods().items() if serves(pod)}
+            require(len(unavailable) <= 1, f"{sorted(unavailable)} are down at the same time")
             change()
-            changed_without |= away
+            changed_without |= unavailable
             ends.append(time.monotonic())
             time.sleep(0.2)
         restarting.result()
-    require(changed_without == set(before), f"changes were made only during the restart of {sorted(changed_without)}")
+    require(
+        changed_without == set(before),
+        f"changes were made only during the restart of {sorted(changed_without)}",
+    )
     for name, pod in pods().items():
-        require(pod["metadata"]["uid"] != before[name]["metadata"]["uid"], f"{name} did not restart")
-        # The next replica stops when this one is Ready. If DNS still has the old address, the quorum ends until it
-        # expires. A change would wait that long and succeed, so the changes alone do not show this fault.
+        require(
+            pod["metadata"]["uid"] != before[name]["metadata"]["uid"], f"{name} did not restart"
+        )
+        # The next replica stops once this one is Ready, so a stale DNS record would break quorum
+        # until it expired. Writes would just block and then succeed, so they can't detect this.
         seconds = seconds_until_ready(pod)
-        require(seconds > DNS_SECONDS, f"{name} was Ready after {seconds:.0f} s, while DNS may have had its old address")
+        require(
+            seconds > DNS_SECONDS,
+            f"{name} was Ready after {seconds:.0f} s, while DNS may have had its old address",
+        )
     gap = max(later - earlier for earlier, later in itertools.pairwise(ends))
-    return f"one replica at a time; {len(ends) - 1} changes, 0 failed, at most {gap:.1f} s between two"
+    return (
+        f"one replica at a time; {len(ends) - 1} changes, 0 failed, at most {gap:.1f} s between two"
+    )
 
 
 def seconds_until_ready(pod):
-    """Counts from the start of the container, by the times that the kubelet recorded."""
+    """Returns the time from container start to Ready, using the kubelet's timestamps."""
     started = pod["status"]["containerStatuses"][0]["state"]["running"]["startedAt"]
-    ready = next(each["lastTransitionTime"] for each in pod["status"]["conditions"] if each["type"] == "Ready")
+    ready = next(
+        each["lastTransitionTime"]
+        for each in pod["status"]["conditions"]
+        if each["type"] == "Ready"
+    )
     started, ready = (datetime.strptime(text, "%Y-%m-%dT%H:%M:%SZ") for text in [started, ready])
     return (ready - started).total_seconds()
 
@@ -119,44 +172,52 @@ def lost_volume(run):
     until("the new Pod runs", lambda: pod()["status"]["phase"] == "Running", interval=1)
     end = time.monotonic() + WAIT_SECONDS
     while time.monotonic() < end:
-        require(not stage.is_ready(pod()), "the replica is Ready without its data")
+        require(not fixture.is_ready(pod()), "the replica is Ready without its data")
         time.sleep(2)
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     trimtab("cluster readmit 3 --timeout 2m")
-    until("the Pod is Ready", lambda: stage.is_ready(pod()))
-    seconds = time.monotonic() - began
+    until("the Pod is Ready", lambda: fixture.is_ready(pod()))
+    seconds = time.monotonic() - started_at
     restarts = pod()["status"]["containerStatuses"][0]["restartCount"]
     require(restarts == 0, f"{restarts} restarts")
-    # Without replica 1, a change needs the vote of replica 3.
-    with stage.frozen("trimtab-1"):
+    # With replica 1 frozen, committing requires replica 3's vote.
+    with fixture.frozen("trimtab-1"):
         change()
-    until("all replicas answer", lambda: all(each["reachable"] for each in trimtab_json("cluster status")["replicas"]))
-    return (
-        f"waited {WAIT_SECONDS} s, not Ready, 0 restarts; Ready {seconds:.1f} s after readmit; its vote made a quorum"
+    until(
+        "all replicas respond",
+        lambda: all(each["reachable"] for each in trimtab_json("cluster status")["replicas"]),
     )
+    return f"waited {WAIT_SECONDS} s, not Ready, 0 restarts; Ready {seconds:.1f} s after readmit; its vote made a quorum"
 
 
 def all_volumes_lost(run):
     def claims():
-        return {claim["spec"].get("volumeName") for claim in kubectl_json("--namespace trimtab get pvc")["items"]}
+        return {
+            claim["spec"].get("volumeName")
+            for claim in kubectl_json("--namespace trimtab get pvc")["items"]
+        }
 
-    # The dark group gets the oldest Pods. So a guess would give it the calls.
-    stage.deploy(run, "v0")
+    # Give the dark group the oldest Pods, so that a guessed route would send it traffic.
+    fixture.deploy(run, "v0")
     kubectl("--namespace shop rollout restart deployment/catalog-v1")
-    stage.await_update()
-    before, volumes, calls = stage.instances("catalog"), claims(), run.traffic.from_now()
+    fixture.await_update()
+    before, volumes, requests = fixture.instances("catalog"), claims(), run.traffic.from_now()
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     kubectl("--namespace trimtab delete pvc --all --wait=false")
-    # kubectl can wait for ever if a new Pod with the same name is there before it begins to watch.
-    kubectl(f"delete pods {stage.REPLICA_PODS} --wait=false")
+    # kubectl can hang if a Pod is recreated under the same name before its watch starts.
+    kubectl(f"delete pods {fixture.REPLICA_PODS} --wait=false")
     until("no replica has its old volume", lambda: not volumes & claims(), 300, 1)
-    until("the instances return", lambda: stage.instances("catalog") == before, 300, 1)
-    seconds = time.monotonic() - began
-    until("both callers and gateways use the new registry", lambda: trimtab_json("status catalog")["callers_confirmed"] == 4, 180)
+    until("the instances return", lambda: fixture.instances("catalog") == before, 300, 1)
+    seconds = time.monotonic() - started_at
+    until(
+        "both callers and gateways use the new registry",
+        lambda: trimtab_json("status catalog")["callers_confirmed"] == 4,
+        180,
+    )
     run.traffic.from_now().require_only("v1")
-    calls.require_only("v1")
-    require(stage.group_state("v0") == "dark", f"v0 is {stage.group_state('v0')}")
-    require(not stage.has_alarm("route_unconfirmed"), "the route is a guess")
-    return f"{len(before)} instances returned after {seconds:.0f} s; the older group stayed dark, and got 0 calls"
+    requests.require_only("v1")
+    require(fixture.group_state("v0") == "dark", f"v0 is {fixture.group_state('v0')}")
+    require(not fixture.has_alarm("route_unconfirmed"), "the route is a guess")
+    return f"{len(before)} instances returned after {seconds:.0f} s; the older group stayed dark, and got 0 requests"

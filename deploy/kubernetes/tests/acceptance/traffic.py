@@ -1,4 +1,4 @@
-"""Steady callers. By default, the client crate and grpcio call the service catalog."""
+"""Constant-rate traffic, by default from the client crate and grpcio to catalog."""
 
 import json
 import os
@@ -9,11 +9,16 @@ from collections import Counter
 from commands import ROOT, require, start, until
 
 PYTHON = ROOT / "target/clients/python/bin/python"
-# Calls per second of each caller.
+# Requests per second per caller.
 RATE = 50
 CALLERS = {
     "crate": ["trimtab", "demo", "caller", "catalog", "--rate", str(RATE)],
-    "grpcio": [PYTHON, ROOT / "tests/system/interop/callers/caller.py", "xds:///catalog", str(RATE)],
+    "grpcio": [
+        PYTHON,
+        ROOT / "tests/system/interop/callers/caller.py",
+        "xds:///catalog",
+        str(RATE),
+    ],
 }
 
 
@@ -25,91 +30,113 @@ def is_bad(release):
 class Traffic:
     def __init__(self, callers=CALLERS, rate=RATE):
         self.callers, self.rate = callers, rate
-        # The ended calls of each caller, in the order in which they began. A call that hangs holds back the later ones.
-        self.calls = {name: [] for name in callers}
-        self.began, self.processes = None, []
+        # Each caller's completed requests in start order. A hung request holds back later ones.
+        self.requests = {name: [] for name in callers}
+        self.started_at, self.processes = None, []
 
     def start(self, variables):
-        self.began = time.time()
+        self.started_at = time.time()
         for name, command in self.callers.items():
             process = start(name, command, env=os.environ | variables)
             self.processes.append(process)
-            threading.Thread(target=self.read, args=[process, self.calls[name]], daemon=True).start()
-        until("the first calls", lambda: all(self.calls.values()))
+            threading.Thread(
+                target=self.read, args=[process, self.requests[name]], daemon=True
+            ).start()
+        until("the first requests", lambda: all(self.requests.values()))
 
     def stop(self):
         for process in self.processes:
             process.kill()
 
     @staticmethod
-    def read(process, calls):
+    def read(process, requests):
         early = {}
-        for call in map(json.loads, process.stdout):
-            early[call["number"]] = call
-            while len(calls) in early:
-                calls.append(early.pop(len(calls)))
+        for request in map(json.loads, process.stdout):
+            early[request["number"]] = request
+            while len(requests) in early:
+                requests.append(early.pop(len(requests)))
 
     def from_now(self):
         return Period(self, time.time())
 
     def after_ack(self):
-        """The calls by a new route. gRPC and Envoy acknowledge it shortly before they use it, so some calls are skipped."""
+        """Starts a period after a short delay, since gRPC and Envoy ack routes before use."""
         self.from_now().await_requests(self.rate)
         return self.from_now()
 
 
 class Period:
-    """The calls that began after a time."""
+    """The requests started since a point in time."""
 
-    def __init__(self, traffic, began):
-        self.traffic, self.began = traffic, began
+    def __init__(self, traffic, started_at):
+        self.traffic, self.started_at = traffic, started_at
 
-    def calls(self):
-        """Waits for the calls in flight. Returns the calls of each caller."""
-        now, callers = time.time(), self.traffic.calls
-        require(self.traffic.began, "the callers did not start")
+    def requests(self):
+        """Waits for in-flight requests, then returns all requests by caller."""
+        now, callers = time.time(), self.traffic.requests
+        require(self.traffic.started_at, "the callers did not start")
         until(
-            "both callers end a call",
-            lambda: all(calls and calls[-1]["started_at"] > now for calls in callers.values()),
+            "both callers complete a request",
+            lambda: all(
+                requests and requests[-1]["started_at"] > now for requests in callers.values()
+            ),
             60,
             0.05,
         )
-        return {name: [call for call in calls if call["started_at"] >= self.began] for name, calls in callers.items()}
+        return {
+            name: [request for request in requests if request["started_at"] >= self.started_at]
+            for name, requests in callers.items()
+        }
 
     def await_requests(self, count):
-        """Waits until each caller has ended `count` calls."""
+        """Waits until each caller has completed `count` requests."""
         seconds = 120 + 4 * count / self.traffic.rate
-        until(f"{count} calls", lambda: all(len(calls) >= count for calls in self.calls().values()), seconds)
+        until(
+            f"{count} requests",
+            lambda: all(len(requests) >= count for requests in self.requests().values()),
+            seconds,
+        )
 
     def shares(self, release, count):
-        """Waits for `count` calls of each caller. Returns the percentage of them that `release` answered."""
+        """Returns the percentage of each caller's first `count` requests served by `release`."""
         self.await_requests(count)
-        releases = {name: Counter(call["release"] for call in calls[:count]) for name, calls in self.calls().items()}
+        releases = {
+            name: Counter(request["release"] for request in requests[:count])
+            for name, requests in self.requests().items()
+        }
         return {name: 100 * counts[release] / count for name, counts in releases.items()}
 
     def require_only(self, release, count=200):
-        """Waits for `count` calls of each caller. `release` must have answered all calls of this period."""
+        """Waits for `count` requests per caller and checks that `release` served every one."""
         self.await_requests(count)
-        for name, calls in self.calls().items():
-            others = Counter(call["release"] or call["error"] for call in calls if call["release"] != release)
-            require(not others, f"calls of {name} that {release} did not answer: {dict(others)}")
+        for name, requests in self.requests().items():
+            others = Counter(
+                request["release"] or request["error"]
+                for request in requests
+                if request["release"] != release
+            )
+            require(not others, f"requests from {name} not served by {release}: {dict(others)}")
 
     def require_none_to(self, release):
-        for name, calls in self.calls().items():
-            count = sum(call["release"] == release for call in calls)
-            require(not count, f"{release} has answered {count} calls of {name}")
+        for name, requests in self.requests().items():
+            count = sum(request["release"] == release for request in requests)
+            require(not count, f"{release} served {count} requests from {name}")
 
     def require_no_failure(self):
-        """Returns the numbers. Only the answers of a bad release may be errors."""
+        """Checks that only bad releases returned errors, and returns a summary."""
         self.await_requests(self.traffic.rate)
         numbers, errors = [], []
-        for name, calls in self.calls().items():
-            failed = [call for call in calls if call["error"] and not is_bad(call["release"])]
-            numbers.append(f"{name} {len(failed)} of {len(calls):,}")
-            errors += [
-                f"{name} at {time.strftime('%T', time.localtime(call['started_at']))}: {call['error']}"
-                for call in failed[:1]
+        for name, requests in self.requests().items():
+            failed = [
+                request
+                for request in requests
+                if request["error"] and not is_bad(request["release"])
             ]
-        summary = f"failed calls: {', '.join(numbers)}"
+            numbers.append(f"{name} {len(failed)} of {len(requests):,}")
+            errors += [
+                f"{name} at {time.strftime('%T', time.localtime(request['started_at']))}: {request['error']}"
+                for request in failed[:1]
+            ]
+        summary = f"failed requests: {', '.join(numbers)}"
         require(not errors, f"{summary} ({'; '.join(errors)})")
         return summary

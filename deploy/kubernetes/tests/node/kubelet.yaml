@@ -4,10 +4,10 @@ containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
 clusterDNS: [10.96.0.10]
 clusterDomain: cluster.local
 resolvConf: ""
-# Only the cluster's own network reaches the kubelet.
+# The kubelet is only reachable from the cluster's network namespace.
 authentication: { anonymous: { enabled: true }, webhook: { enabled: false } }
 authorization: { mode: AlwaysAllow }
-# The rest keeps the kubelet from managing the machine.
+# Keep the kubelet from managing the host.
 cgroupsPerQOS: false
 enforceNodeAllocatable: []
 failSwapOn: false

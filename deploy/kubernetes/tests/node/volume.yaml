@@ -1,5 +1,5 @@
 ---
-# ./run fills in the words in capitals. Each volume is used only once, so a new claim gets an empty one.
+# ./run substitutes the uppercase placeholders. Volumes aren't reused, so new claims start empty.
 apiVersion: v1
 kind: PersistentVolume
 metadata: { name: local-NUMBER }

@@ -15,7 +15,7 @@ import java.io.InputStreamReader;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Begins a gRPC call for each line of JSON on stdin. Prints a line of JSON for each completed call.
+ * Starts an RPC for each JSON line on stdin and prints each result as a JSON line.
  *
  * <p>usage: Probe TARGET
  */

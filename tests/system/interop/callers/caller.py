@@ -1,13 +1,13 @@
-"""Calls a service at a steady rate through a third-party client, and prints a line of JSON for each call that has ended.
+"""Sends constant-rate traffic through a third-party client, printing a JSON line per request.
 
 usage: caller.py TARGET RATE [HOST]
 
 TARGET  xds:///catalog or 127.0.0.1:8080 for gRPC, http://127.0.0.1:8080 for HTTP/1.1
-RATE    calls a second
-HOST    what the calls name as their host or authority, if not what TARGET says
+RATE    requests per second
+HOST    overrides the Host header or authority
 
-Nothing in here knows Trimtab: gRPC reads GRPC_XDS_BOOTSTRAP by itself. It begins no more calls when its stdin
-ends, and ends with the last one.
+Nothing here is Trimtab-specific: gRPC reads GRPC_XDS_BOOTSTRAP itself. When stdin closes, the
+script waits for in-flight requests and exits.
 """
 
 import http.client
@@ -20,18 +20,18 @@ import threading
 import time
 
 METHOD = "/trimtab.demo.v1.Catalog/GetItem"
-# Longer than any call that gets an answer. A call that hangs counts as a failure.
+# Longer than any real response takes. Hung requests count as failures.
 REQUEST_SECONDS_MAX = 30
-# The maximum number of calls in flight. More calls must wait.
+# Further requests wait for a free slot.
 IN_FLIGHT_MAX = 256
-# The maximum delay that is caught up after a pause, in seconds. It prevents a burst of calls.
+# Limits catch-up after a stall, to avoid a burst of requests.
 BEHIND_SECONDS_MAX = 0.1
 
-printing = threading.Lock()
+print_lock = threading.Lock()
 
 
-def ended(number, started_at, headers, error=None):
-    """Prints a call. `number` counts the calls from 0. `started_at` is a time of the wall clock, in seconds."""
+def report(number, started_at, headers, error=None):
+    """Prints a result. `number` is zero-based and `started_at` is a Unix time in seconds."""
     line = json.dumps(
         {
             "number": number,
@@ -42,42 +42,46 @@ def ended(number, started_at, headers, error=None):
             "error": error,
         }
     )
-    with printing:
+    with print_lock:
         print(line, flush=True)
 
 
 def grpc_requests(target, host):
-    """How to begin a gRPC call."""
+    """Returns a function that starts a gRPC request."""
     import grpc.experimental
 
     options = [("grpc.default_authority", host)] if host else []
     if os.environ.get("KEEPALIVE"):
-        options += [("grpc.keepalive_time_ms", 10_000), ("grpc.keepalive_timeout_ms", 5_000), ("grpc.http2.ping_timeout_ms", 5_000)]
+        options += [
+            ("grpc.keepalive_time_ms", 10_000),
+            ("grpc.keepalive_timeout_ms", 5_000),
+            ("grpc.http2.ping_timeout_ms", 5_000),
+        ]
     # Uses TLS for the instances that serve it, if the bootstrap has a certificate.
     credentials = grpc.experimental.insecure_channel_credentials()
     if target.startswith("xds:"):
         credentials = grpc.xds_channel_credentials(credentials)
     channel = grpc.secure_channel(target, credentials, options=options)
-    # An empty message requests item 0. Only the headers of the answer are used.
+    # An empty message requests item 0. Only the response metadata is used.
     get_item = channel.unary_unary(METHOD, request_serializer=bytes, response_deserializer=bytes)
 
     def begin(number, done):
         started_at = time.time()
 
-        def answered(call):
+        def on_response(call):
             headers = dict(call.initial_metadata() or ()) | dict(call.trailing_metadata() or ())
             code = call.code()
             error = None if code == grpc.StatusCode.OK else f"{code.name}: {call.details()}"
-            ended(number, started_at, headers, error)
+            report(number, started_at, headers, error)
             done()
 
-        get_item.future(b"", timeout=REQUEST_SECONDS_MAX).add_done_callback(answered)
+        get_item.future(b"", timeout=REQUEST_SECONDS_MAX).add_done_callback(on_response)
 
     return begin
 
 
 def http_requests(address, host):
-    """How to begin an HTTP/1.1 call, over connections that are kept."""
+    """Returns a function that starts an HTTP/1.1 request on a persistent connection."""
     waiting = queue.SimpleQueue()
 
     def work():
@@ -94,7 +98,7 @@ def http_requests(address, host):
             except (OSError, http.client.HTTPException) as problem:
                 error = f"{type(problem).__name__}: {problem}"
                 connection.close()
-            ended(number, started_at, headers, error)
+            report(number, started_at, headers, error)
             done()
 
     for _ in range(16):
@@ -105,16 +109,20 @@ def http_requests(address, host):
 def main():
     target, rate = sys.argv[1], float(sys.argv[2])
     host = sys.argv[3] if len(sys.argv) > 3 else None
-    over = threading.Event()
-    threading.Thread(target=lambda: (sys.stdin.read(), over.set()), daemon=True).start()
+    stopping = threading.Event()
+    threading.Thread(target=lambda: (sys.stdin.read(), stopping.set()), daemon=True).start()
     is_http = target.startswith("http://")
-    begin = http_requests(target.removeprefix("http://"), host) if is_http else grpc_requests(target, host)
+    begin = (
+        http_requests(target.removeprefix("http://"), host)
+        if is_http
+        else grpc_requests(target, host)
+    )
     permits = threading.Semaphore(IN_FLIGHT_MAX)
     due = time.monotonic()
     numbers = itertools.count()
-    while not over.is_set():
+    while not stopping.is_set():
         due = max(due + 1 / rate, time.monotonic() - BEHIND_SECONDS_MAX)
-        over.wait(max(0, due - time.monotonic()))
+        stopping.wait(max(0, due - time.monotonic()))
         permits.acquire()
         begin(next(numbers), permits.release)
     for _ in range(IN_FLIGHT_MAX):

@@ -1,4 +1,4 @@
-"""Makes 20 calls a second, and gives each up after a second.
+"""Sends 20 requests per second with a one-second timeout.
 
 usage: impatient.py TARGET
 
@@ -28,7 +28,10 @@ def call_by_http():
 
 
 if target.startswith("xds:"):
-    get_item, call = grpc.insecure_channel(target).unary_unary("/trimtab.demo.v1.Catalog/GetItem"), call_by_grpc
+    get_item, call = (
+        grpc.insecure_channel(target).unary_unary("/trimtab.demo.v1.Catalog/GetItem"),
+        call_by_grpc,
+    )
 else:
     opener, call = urllib.request.build_opener(urllib.request.ProxyHandler({})), call_by_http
 stdin = threading.Thread(target=sys.stdin.read, daemon=True)

@@ -1,8 +1,8 @@
-// Begins a gRPC call for each line of JSON on stdin. Prints a line of JSON for each completed call.
+// Starts an RPC for each JSON line on stdin and prints each result as a JSON line.
 //
 // usage: probe TARGET
 //
-// The lines are `Request` of probe.rs, and `Call` of requests.rs.
+// See probe.rs for the input format and requests.rs for the output format.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// Registers with fargo, and prints the ports of the service catalog each second.
+// Registers using fargo and prints catalog's ports every second.
 //
 // usage: caller HOST:PORT
 package main

@@ -1,4 +1,4 @@
-"""Registers with py-eureka-client, and prints the ports of the service catalog each second.
+"""Registers using py-eureka-client and prints catalog's ports every second.
 
 usage: caller.py HOST:PORT
 """
@@ -17,6 +17,8 @@ client = eureka_client.init(
     renewal_interval_in_secs=2,
 )
 while True:
-    instances = client.applications.get_application("CATALOG").up_instances if client.applications else []
+    instances = (
+        client.applications.get_application("CATALOG").up_instances if client.applications else []
+    )
     print("ports", *(instance.port.port for instance in instances), flush=True)
     time.sleep(1)

@@ -1,4 +1,4 @@
-// Eureka's own server, for the test of the bridge and for the benchmark.
+// The upstream Eureka server, for the bridge test and the benchmark.
 package eureka;
 
 import org.springframework.boot.SpringApplication;

@@ -1,4 +1,4 @@
-// A Spring Cloud application that knows nothing of Trimtab. It is an instance and a caller.
+// A stock Spring Cloud application that acts as both an instance and a caller.
 package shop;
 
 import org.springframework.beans.factory.annotation.Value;
@@ -18,7 +18,7 @@ public class Shop {
   @Value("${shop.name}")
   String name;
 
-  /** The part of the calls that fail. */
+  /** Fraction of requests that fail. */
   @Value("${shop.failures:0}")
   double failures;
 
@@ -28,7 +28,7 @@ public class Shop {
     client = RestClient.builder().requestInterceptor(balancer).build();
   }
 
-  /** The balancer's configuration `health-check` needs it. */
+  /** Required by the load balancer's `health-check` configuration. */
   @Bean
   static RestClient probes() {
     return RestClient.create();
@@ -39,7 +39,7 @@ public class Shop {
     return ResponseEntity.status(Math.random() < failures ? 500 : 200).body(name);
   }
 
-  /** Calls a service. Returns a line for each call: the name of the instance, or the error. */
+  /** Calls a service and returns the instance name or error for each request, one per line. */
   @GetMapping("/call/{service}/{count}")
   String call(@PathVariable String service, @PathVariable int count) {
     var lines = new StringBuilder();

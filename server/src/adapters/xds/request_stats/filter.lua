@@ -1,7 +1,7 @@
--- Finds what the access loggers cannot read by themselves, and leaves it in the dynamic metadata.
--- method.lua and response_features.lua come before this script. No body is buffered.
+-- Computes values that the access loggers can't read directly and stores them in dynamic metadata.
+-- method.lua and response_features.lua are prepended to this script. Bodies are never buffered.
 
--- A multiple of 4, so that it starts with a group of Base64.
+-- A multiple of 4, to stay aligned with Base64 groups.
 local TAIL_BYTES = 4096
 local BASE64 = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
 
@@ -14,7 +14,7 @@ local function decode(group)
   return bytes:sub(1, #group:match("^[^=]*") - 1)
 end
 
--- Marks a gRPC response. The status of gRPC-web can be in the last frame of the body.
+-- Marks a response as gRPC. gRPC-Web may put the status in the body's last frame.
 local function mark_grpc(response, kind)
   local headers = response:headers()
   local is_web = kind:find("^application/grpc%-web")
@@ -41,7 +41,7 @@ function envoy_on_response(response)
   local headers = response:headers()
   local kind, status = headers:get("content-type") or "", headers:get(":status")
   if status == "404" then on_not_found(response:streamInfo()) end
-  -- A gRPC response with its status in the headers has failed, or has no message.
+  -- A gRPC status in the headers means an error or a response with no messages.
   if status:find("^[23]") and not headers:get("grpc-status") then sample(response, status) end
   if kind:find("^application/grpc") then mark_grpc(response, kind) end
 end

@@ -1,8 +1,8 @@
--- Names the method of a request, for the statistics of calls.
--- The names are those of proto/src/requests/method.rs.
+-- Derives a request's method name for statistics. Must match proto/src/requests/method.rs.
 --
--- Each name is a series in Envoy, and callers choose the paths. So a name counts from its second
--- request on, and each service has a limited number. Each worker thread has its own tables.
+-- Each name creates a series in Envoy, and paths are caller-controlled. To bound cardinality, names
+-- are only tracked from their second request and are capped per service. State is per worker
+-- thread.
 
 local SEGMENTS_MAX, SEGMENT_BYTES_MAX, NAME_BYTES_MAX = 4, 32, 100
 local NAMES_MAX, CANDIDATES_MAX, PERIOD_SECONDS = 64, 500, 300
@@ -23,8 +23,8 @@ local function name_of(headers)
   return verb and verb .. " " .. (segments > 0 and route or "/")
 end
 
--- Keeps the more frequent half of the names.
-local function make_room(service)
+-- Evicts the less frequently used half of the names.
+local function evict_rare_names(service)
   local requests, names = service.requests, {}
   for name in pairs(requests) do names[#names + 1] = name end
   table.sort(names, function(a, b) return requests[a] > requests[b] end)
@@ -34,14 +34,14 @@ local function make_room(service)
   service.names, service.full_until = NAMES_MAX / 2, os.time() + PERIOD_SECONDS
 end
 
-local function admits(service, name)
+local function admit(service, name)
   if service.requests[name] then
     service.requests[name] = service.requests[name] + 1
   elseif not service.seen[name] then
     if service.candidates == CANDIDATES_MAX then service.seen, service.candidates = {}, 0 end
     service.seen[name], service.candidates = true, service.candidates + 1
   else
-    if service.names == NAMES_MAX and os.time() >= service.full_until then make_room(service) end
+    if service.names == NAMES_MAX and os.time() >= service.full_until then evict_rare_names(service) end
     if service.names < NAMES_MAX then service.requests[name], service.names = 2, service.names + 1 end
   end
   return service.requests[name]
@@ -52,12 +52,12 @@ local function method_of(headers, stream)
   local name, route = name_of(headers), stream:routeName()
   if not name or #name > NAME_BYTES_MAX then return "other" end
   services[route] = services[route] or { requests = {}, names = 0, seen = {}, candidates = 0, full_until = 0 }
-  if admits(services[route], name) then return name end
+  if admit(services[route], name) then return name end
   stream:dynamicMetadata():set("trimtab", "candidate", name)
   return "other"
 end
 
--- A scanner repeats paths that do not exist. They must not take the places of real methods.
+-- Keep scanners that probe nonexistent paths from crowding out real methods.
 local function on_not_found(stream)
   local name, service = (stream:dynamicMetadata():get("trimtab") or {}).candidate, services[stream:routeName()]
   if name and service and service.seen[name] then

@@ -1,6 +1,6 @@
--- Compares the traits of a sample of the responses with the usual ones of the control.
--- The rules are those of client/core/src/response_features.rs and its folder, which also give the reasons.
--- A line before this script sets READS_BODIES. Each worker thread has its own tables.
+-- Samples responses and compares their features with the control's usual ones. Mirrors
+-- client/core/src/response_features.rs and its submodules, which explain the rules. READS_BODIES is
+-- set by a prepended line. State is per worker thread.
 
 local IDENTIFIER_BYTES_MAX, BODY_BYTES_MAX, CUT_BYTES_MAX = 40, 8192, 3
 local KINDS_MAX, FEATURES_MAX, LOST_MAX, EMPTY_STREAK_MAX = 256, 64, 8, 10
@@ -12,13 +12,13 @@ local function set_of(words)
   return set
 end
 
-local LEFT_OUT = set_of([[accept-ranges age connection content-encoding content-length date grpc-accept-encoding
+local IGNORED_HEADERS = set_of([[accept-ranges age connection content-encoding content-length date grpc-accept-encoding
   grpc-encoding keep-alive server trailer transfer-encoding upgrade x-powered-by
   expect-ct p3p public-key-pins x-download-options x-ua-compatible x-xss-protection]])
 local COOKIE_ATTRIBUTES = set_of("domain expires httponly max-age partitioned path samesite secure")
 local MEDIA, SUFFIXES = set_of("image video audio font"), set_of("json html css xml")
 local SCRIPTS = set_of("javascript x-javascript ecmascript")
--- The valid characters of UTF-8 beyond ASCII (RFC 3629, section 4).
+-- Valid multibyte UTF-8 sequences (RFC 3629, section 4).
 local CHARACTERS = {
   "[\194-\223][\128-\191]",
   "\224[\160-\191][\128-\191]",
@@ -29,18 +29,18 @@ local CHARACTERS = {
   "\244[\128-\143][\128-\191][\128-\191]",
 }
 
--- By the name of the route, which is that of the service.
+-- Keyed by route name, which is the service name.
 local rollouts = {}
 
 local function is_identifier(name)
   return #name <= IDENTIFIER_BYTES_MAX and name:find("^[%a_][%w._-]*$") and not name:find("%d.*%d.*%d")
 end
 
-local function is_of_body(name)
+local function is_body_feature(name)
   return name == "utf-8" or name:find("^field ") ~= nil
 end
 
--- The traits of a response are both a list and a set.
+-- Features are stored as both a list and a set.
 local function add(features, name)
   if not features.has[name] then features[#features + 1], features.has[name] = name, true end
 end
@@ -64,31 +64,31 @@ local function add_cookie(features, value)
   end
 end
 
-local function is_utf_8(text, is_whole)
+local function is_utf_8(text, is_complete)
   if text:find("[\128-\255]") then
     for _, character in ipairs(CHARACTERS) do text = text:gsub(character, " ") end
   end
   local invalid = text:find("[\128-\255]")
-  return not invalid or not is_whole and #text - invalid < CUT_BYTES_MAX
+  return not invalid or not is_complete and #text - invalid < CUT_BYTES_MAX
 end
 
--- Envoy passes each chunk on before it waits for the next one.
+-- Envoy forwards each chunk before waiting for the next.
 local function add_body(features, response, family)
-  local start, is_whole = "", true
+  local start, is_complete = "", true
   for chunk in response:bodyChunks() do
     local length = math.min(chunk:length(), BODY_BYTES_MAX - #start)
     start = start .. chunk:getBytes(0, length)
-    is_whole = length == chunk:length()
-    if not is_whole then break end
+    is_complete = length == chunk:length()
+    if not is_complete then break end
   end
-  if is_utf_8(start, is_whole) then add(features, "utf-8") end
+  if is_utf_8(start, is_complete) then add(features, "utf-8") end
   features.was_read = true
   if family == "json" then
     for name in start:gmatch('"([%w._-]+)"%s*:') do
       if is_identifier(name) then add(features, "field " .. name) end
     end
     features.has_items = start:find("%[%s*{") and not features.has["field errors"]
-    features.knows_fields = is_whole
+    features.knows_fields = is_complete
   end
 end
 
@@ -98,7 +98,7 @@ local function features_of(response)
   local family = family_of(media_type)
   if family then add(features, "type " .. family) end
   for name, value in pairs(headers) do
-    if is_identifier(name) and not LEFT_OUT[name] and not name:find("^x%-envoy%-") then add(features, "header " .. name) end
+    if is_identifier(name) and not IGNORED_HEADERS[name] and not name:find("^x%-envoy%-") then add(features, "header " .. name) end
     if name == "set-cookie" then add_cookie(features, value) end
   end
   local encoding = headers:get("content-encoding") or headers:get("grpc-encoding") or "identity"
@@ -113,7 +113,7 @@ local function new_profile()
   return { samples = 0, shares = {}, names = 0 }
 end
 
--- Counts a response. If it is a sample, returns what is known about its method and status.
+-- Counts a response and, if it's sampled, returns the state for its method and status.
 local function kind_if_sampled(route, canary, key, is_canary)
   local rollout, now = rollouts[route], os.time()
   if not rollout or rollout.canary ~= canary then
@@ -130,7 +130,7 @@ local function kind_if_sampled(route, canary, key, is_canary)
   local kind = rollout.kinds[key]
   local rate = kind.rates[is_canary]
   if now - rate.since >= RATE_WINDOW_SECONDS then rate.requests, rate.since = rate.requests / 2, (rate.since + now) / 2 end
-  -- The clock can be set back.
+  -- The clock can go backward.
   rate.requests, rate.since = rate.requests + 1, math.min(rate.since, now)
   return math.random() * rate.requests < now - rate.since + 1 and kind
 end
@@ -147,7 +147,7 @@ local function track_lists(kind, is_canary, features)
   return features.has_items or own.empty_streak >= EMPTY_STREAK_MAX
 end
 
--- Returns what is known of the body, followed by ",FEATURE" for each lost trait.
+-- Returns the body classification, followed by ",FEATURE" for each missing feature.
 local function compare(kind, features, expects_items)
   local lost, has_fields = { has = {} }, false
   for _, profile in ipairs({ kind.headers, kind.bodies, kind.items }) do
@@ -166,7 +166,7 @@ local function compare(kind, features, expects_items)
   return body .. table.concat(lost, "", 1, math.min(#lost, LOST_MAX))
 end
 
-local function learn_profile(profile, features, of_body)
+local function learn_profile(profile, features, for_body)
   if profile.samples == SAMPLES_LEARNED then return end
   profile.samples = profile.samples + 1
   local shares, weight = profile.shares, 1 / profile.samples
@@ -175,7 +175,7 @@ local function learn_profile(profile, features, of_body)
     if not features.has[name] and shares[name] < 0.5 then shares[name], profile.names = nil, profile.names - 1 end
   end
   for _, name in ipairs(features) do
-    if is_of_body(name) == of_body and profile.names < FEATURES_MAX and not shares[name] then
+    if is_body_feature(name) == for_body and profile.names < FEATURES_MAX and not shares[name] then
       shares[name], profile.names = weight, profile.names + 1
     end
   end
@@ -187,7 +187,7 @@ local function learn(kind, features)
   if features.has_items and kind.bodies.samples < SAMPLES_LEARNED then learn_profile(kind.items, features, true) end
 end
 
--- The route names the canary while a rollout compares the releases.
+-- The route only specifies a canary while a rollout is comparing releases.
 local function sample(response, status)
   local context = response:filterContext()
   local canary = context:get("canary")

@@ -1,13 +1,13 @@
--- Sets the header trimtab-bucket, by which the routes choose a release.
--- A line before this script sets HEADER or COOKIE to a name.
+-- Sets the trimtab-bucket header, which routes use to select a release. A prepended line sets
+-- either HEADER or COOKIE.
 
 local BUCKET_HEADER = "trimtab-bucket"
 local BUCKETS = 10000
 local COOKIE_ATTRIBUTES = "; Path=/; Max-Age=31536000; HttpOnly; SameSite="
--- A shared cache obeys these before Cache-Control.
+-- In shared caches, these take precedence over Cache-Control.
 local CDN_HEADERS = { "cdn-cache-control", "surrogate-control", "x-accel-expires" }
 
--- Jenkins's one-at-a-time hash. It needs only the 32-bit operations of LuaJIT.
+-- Jenkins one-at-a-time hash, which only needs LuaJIT's 32-bit operations.
 local function bucket_of(key)
   local hash = 0
   for index = 1, #key do
@@ -30,7 +30,7 @@ local function bucket_in_cookie(cookies)
   end
 end
 
--- A browser can leave the cookie out of a request from another site. A new one would replace it.
+-- Browsers may omit the cookie from cross-site requests, and setting a new one would overwrite it.
 local function may_withhold_cookie(headers)
   local site, origin = headers:get("sec-fetch-site"), headers:get("origin")
   if site then
@@ -60,10 +60,10 @@ function envoy_on_request(request)
   else
     bucket = bucket_in_cookie(headers:get("cookie") or "")
     if not bucket then
-      -- math.random would start with the same numbers in each thread, after each change of routes.
+      -- math.random would replay the same sequence in every thread after each route change.
       bucket = bucket_of(request:timestampString(EnvoyTimestampResolution.MICROSECOND))
       if not may_withhold_cookie(headers) then
-        -- With None, a POST from another site has the cookie. Browsers accept that only with HTTPS.
+        -- SameSite=None includes the cookie in cross-site POSTs, but requires HTTPS.
         local same_site = headers:get("x-forwarded-proto") == "https" and "None; Secure" or "Lax"
         local cookie = COOKIE .. "=" .. bucket .. COOKIE_ATTRIBUTES .. same_site
         request:streamInfo():dynamicMetadata():set("trimtab", "new_cookie", cookie)
@@ -78,15 +78,15 @@ function envoy_on_request(request)
 end
 
 function envoy_on_response(response)
-  local noted = response:streamInfo():dynamicMetadata():get("trimtab")
-  if not (noted and noted.new_cookie) then return end
+  local metadata = response:streamInfo():dynamicMetadata():get("trimtab")
+  if not (metadata and metadata.new_cookie) then return end
   local headers = response:headers()
   local control = (headers:get("cache-control") or ""):lower()
-  -- A cache would give this bucket to all its users.
+  -- A shared cache would hand the same bucket to every user.
   if is_for_shared_caches(headers, control) then return end
   if not control:find("private") and not control:find("no%-store") then
     local private, replaced = control:gsub("public", "private")
     headers:replace("cache-control", replaced > 0 and private or control == "" and "private" or "private, " .. control)
   end
-  headers:add("set-cookie", noted.new_cookie)
+  headers:add("set-cookie", metadata.new_cookie)
 end

@@ -1,6 +1,6 @@
-"""Reads and changes what runs in the cluster.
+"""Helpers for inspecting and changing the cluster's workloads.
 
-Between the checks, both syncs run, and group v1 of catalog has three Pods and all calls.
+Between checks, both sync controllers are running and catalog v1 has three Pods and all traffic.
 """
 
 import json
@@ -17,35 +17,56 @@ REPLICA_PODS = "--namespace trimtab --selector app.kubernetes.io/component=repli
 
 
 def view(service):
-    """What callers see. It is empty while the service does not exist, or the registry does not answer."""
+    """Returns the service's view, or {} if it doesn't exist or the registry is unavailable."""
     done = trimtab(f"resolve {service} --output json", may_fail=True)
     return json.loads(done.stdout) if done.returncode == 0 else {}
 
 
 def instances(service, **fields):
-    """The instances that have these values."""
-    return [instance for instance in view(service).get("instances", []) if fields.items() <= instance.items()]
+    """Returns the instances that match `fields`."""
+    return [
+        instance
+        for instance in view(service).get("instances", [])
+        if fields.items() <= instance.items()
+    ]
 
 
 def instance_of(pod, service, **fields):
-    return next((instance for instance in instances(service, **fields) if instance["id"].startswith(pod)), None)
+    return next(
+        (instance for instance in instances(service, **fields) if instance["id"].startswith(pod)),
+        None,
+    )
 
 
 def group_state(group):
-    return next((each["state"] for each in trimtab_json("resolve catalog")["groups"] if each["name"] == group), None)
+    return next(
+        (
+            each["state"]
+            for each in trimtab_json("resolve catalog")["groups"]
+            if each["name"] == group
+        ),
+        None,
+    )
 
 
 def revisions():
-    return {service["service"]: service["revision"] for service in trimtab_json("status")["services"]}
+    return {
+        service["service"]: service["revision"] for service in trimtab_json("status")["services"]
+    }
 
 
 def has_alarm(kind):
     status = trimtab_json("status")
-    return any(alarm["kind"] == kind for part in [status, *status["services"]] for alarm in part["alarms"])
+    return any(
+        alarm["kind"] == kind for part in [status, *status["services"]] for alarm in part["alarms"]
+    )
 
 
 def source():
-    return next((each for each in trimtab_json("source list")["sources"] if each["name"] == "kubernetes"), {})
+    return next(
+        (each for each in trimtab_json("source list")["sources"] if each["name"] == "kubernetes"),
+        {},
+    )
 
 
 def pod_names(selection):
@@ -53,25 +74,32 @@ def pod_names(selection):
 
 
 def is_ready(pod):
-    return any(each["type"] == "Ready" and each["status"] == "True" for each in pod["status"].get("conditions", []))
+    return any(
+        each["type"] == "Ready" and each["status"] == "True"
+        for each in pod["status"].get("conditions", [])
+    )
 
 
 def await_syncs():
-    """Waits until the registry has one active sync and one that waits, and these are the Pods that run."""
+    """Waits until the two sync controller Pods are connected as active and standby."""
 
     def are_connected():
         status, pods = source(), pod_names(SYNC_PODS)
-        return len(pods) == 2 and {status.get("active"), *status.get("standby", [])} == pods and not status["problem"]
+        return (
+            len(pods) == 2
+            and {status.get("active"), *status.get("standby", [])} == pods
+            and not status["problem"]
+        )
 
-    until("both syncs are connected", are_connected, interval=1)
-    until("the alarm source_stale ends", lambda: not has_alarm("source_stale"))
+    until("both sync controllers are connected", are_connected, interval=1)
+    until("the source_stale alarm resolves", lambda: not has_alarm("source_stale"))
 
 
 @contextmanager
 def syncs_stopped():
     kubectl(f"scale {SYNC} --replicas 0")
     try:
-        until("the syncs end", lambda: not pod_names(SYNC_PODS), interval=1)
+        until("the sync controllers terminate", lambda: not pod_names(SYNC_PODS), interval=1)
         yield
     finally:
         kubectl(f"scale {SYNC} --replicas 2")
@@ -79,12 +107,14 @@ def syncs_stopped():
 
 
 def send_signal(pod, number):
-    """Sends a signal to the program of a Pod. This process sees only the processes of the test cluster."""
+    """Signals a Pod's process. Only the test cluster's processes are visible from here."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             variables = (process / "environ").read_bytes().split(b"\0")
-            if f"HOSTNAME={pod}".encode() in variables and (process / "comm").read_text().startswith("trimtab"):
+            if f"HOSTNAME={pod}".encode() in variables and (
+                process / "comm"
+            ).read_text().startswith("trimtab"):
                 found.append(int(process.name))
     require(len(found) == 1, f"{pod} has the processes {found}")
     os.kill(found[0], number)
@@ -100,14 +130,16 @@ def frozen(pod):
 
 
 def example(group):
-    """The Deployment of the example, for another group."""
+    """Returns the example Deployment, rewritten for `group`."""
     text = (ROOT / "deploy/kubernetes/example/catalog-v1.yaml").read_text()
     return text.replace("v1", group).replace(f"apps/{group}", "apps/v1")
 
 
 def apply(run, manifest):
-    """Creates objects until the end of the check."""
-    run.cleanup.callback(kubectl, "delete --ignore-not-found --cascade=foreground --filename -", stdin=manifest)
+    """Applies a manifest and deletes its objects when the check finishes."""
+    run.cleanup.callback(
+        kubectl, "delete --ignore-not-found --cascade=foreground --filename -", stdin=manifest
+    )
     kubectl("apply --filename -", stdin=manifest)
 
 
@@ -117,7 +149,7 @@ def deploy(run, group):
 
 
 def await_update():
-    """Waits until the rolling update of catalog v1 is complete, and the registry has only its new Pods."""
+    """Waits until catalog v1's rolling update completes and only its new Pods are registered."""
     kubectl("--namespace shop rollout status deployment/catalog-v1 --timeout 3m")
     until(
         "the old instances are gone",
@@ -126,7 +158,7 @@ def await_update():
 
 
 def web_pod(name, service):
-    """A Pod with a web server that knows nothing of Trimtab: busybox, from the sandbox image of the test cluster."""
+    """Returns a Pod that runs plain busybox httpd from the test cluster's sandbox image."""
     container = {
         "name": "web",
         "image": "localhost/sandbox:1",
@@ -144,6 +176,6 @@ def web_pod(name, service):
 
 
 def add_web_pod(run, name):
-    """Adds an instance to the service web, which has no callers."""
+    """Adds an instance to the web service, which has no callers."""
     apply(run, web_pod(name, "web"))
     until(f"{name} is ready in the registry", lambda: instance_of(name, "web", status="ready"))

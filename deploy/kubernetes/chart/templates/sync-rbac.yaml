@@ -15,7 +15,7 @@ metadata:
   name: {{ quote $name }}
   labels: {{- $labels | nindent 4 }}
 rules:
-  # For the zone of an instance.
+  # Look up each instance's zone.
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -35,14 +35,14 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 rules:
   - { apiGroups: [""], resources: [pods], verbs: [list, watch] }
-  # For the readiness gate.
+  # Set the readiness gate.
   - { apiGroups: [""], resources: [pods/status], verbs: [patch] }
-  # For warnings about a Pod.
+  # Record warning Events.
   - { apiGroups: [""], resources: [events], verbs: [create, patch] }
-  # To find a Service whose calls ignore the weights.
+  # Detect Services that bypass the weights.
   - { apiGroups: [""], resources: [services], verbs: [list] }
   {{- if $.Values.sync.argoRollouts }}
-  # To resume and to abort. These rights cannot change an image.
+  # Resume and abort Rollouts. These permissions don't allow changing an image.
   - { apiGroups: [argoproj.io], resources: [rollouts], verbs: [get, list, watch] }
   - { apiGroups: [argoproj.io], resources: [rollouts/status], verbs: [patch] }
   {{- end }}

@@ -1,56 +1,88 @@
-"""The checks of what a Pod's labels and a source may not do."""
+"""Authorization checks for Pod labels and sources."""
 
 import json
 
-import stage
-from commands import ROOT, follow_guide, kubectl, kubectl_json, require, start, trimtab, trimtab_json, until
+import fixture
+from commands import (
+    ROOT,
+    follow_guide,
+    kubectl,
+    kubectl_json,
+    require,
+    start,
+    trimtab,
+    trimtab_json,
+    until,
+)
 
 PERMISSION_DENIED = '"reason":"permission_denied"'
 
 
 def foreign_pods(run):
     def has_warning(namespace, name, reason):
-        events = kubectl_json(f"--namespace {namespace} get events --field-selector type=Warning,reason={reason}")[
-            "items"
-        ]
-        return any(event["involvedObject"]["name"].startswith(f"catalog-{name}") for event in events)
+        events = kubectl_json(
+            f"--namespace {namespace} get events --field-selector type=Warning,reason={reason}"
+        )["items"]
+        return any(
+            event["involvedObject"]["name"].startswith(f"catalog-{name}") for event in events
+        )
 
     follow_guide("Add a namespace")
-    stage.await_syncs()
-    before, calls = stage.instances("catalog"), run.traffic.from_now()
-    # Both claim the group that has all calls, and answer with their own names as the release.
-    claims = [("outlet", "foreign", "catalog", "RegistrationRejected"), ("shop", "invalid", "Catalog", "InvalidLabel")]
+    fixture.await_syncs()
+    before, requests = fixture.instances("catalog"), run.traffic.from_now()
+    # Both claim to be in the active group, but report their own name as the release.
+    claims = [
+        ("outlet", "foreign", "catalog", "RegistrationRejected"),
+        ("shop", "invalid", "Catalog", "InvalidLabel"),
+    ]
     for namespace, name, service, _ in claims:
-        manifest = stage.example(name).replace(f"catalog, trimtab/group: {name}", f"{service}, trimtab/group: v1")
-        stage.apply(
-            run, manifest.replace("namespace: shop", f"namespace: {namespace}").replace("replicas: 3", "replicas: 1")
+        manifest = fixture.example(name).replace(
+            f"catalog, trimtab/group: {name}", f"{service}, trimtab/group: v1"
+        )
+        fixture.apply(
+            run,
+            manifest.replace("namespace: shop", f"namespace: {namespace}").replace(
+                "replicas: 3", "replicas: 1"
+            ),
         )
     for namespace, name, service, reason in claims:
-        until(f"an Event about the {name} Pod", lambda: has_warning(namespace, name, reason), interval=1)
+        until(
+            f"an Event about the {name} Pod",
+            lambda: has_warning(namespace, name, reason),
+            interval=1,
+        )
         kubectl(
             f"--namespace {namespace} wait pods --selector trimtab/service={service} "
             "--for condition=ContainersReady --timeout 2m"
         )
     run.traffic.from_now().require_only("v1")
-    calls.require_only("v1")
-    require(stage.instances("catalog") == before, "the instances changed")
-    stage.deploy(run, "v4")
+    requests.require_only("v1")
+    require(fixture.instances("catalog") == before, "the instances changed")
+    fixture.deploy(run, "v4")
     return (
-        "the Pod of another namespace and the Pod with an invalid label got 0 calls and an Event; "
+        "the Pod of another namespace and the Pod with an invalid label got 0 requests and an Event; "
         "3 new Pods were registered"
     )
 
 
 class Stream:
-    """The stream of a source, by grpcurl. It sends what no sync would send."""
+    """A source stream driven by grpcurl, for sending requests that a real controller wouldn't."""
 
     def __init__(self, run, certificate, source):
-        leader = next(each for each in trimtab_json("cluster status")["replicas"] if each["role"] == "leader")
+        leader = next(
+            each for each in trimtab_json("cluster status")["replicas"] if each["role"] == "leader"
+        )
         files = f"-cacert {certificate}/ca.crt -cert {certificate}/tls.crt -key {certificate}/tls.key".split()
         protos = ["-import-path", ROOT / "proto", "-proto", "trimtab/v1/source_service.proto"]
         flags = [*files, *protos, "-max-time", "300", "-d", "@"]
         self.process = start(
-            "grpcurl", [ROOT / "target/kubernetes/bin/grpcurl", *flags, leader["address"], "trimtab.v1.Sources/Sync"]
+            "grpcurl",
+            [
+                ROOT / "target/kubernetes/bin/grpcurl",
+                *flags,
+                leader["address"],
+                "trimtab.v1.Sources/Sync",
+            ],
         )
         run.cleanup.callback(self.process.kill)
         self.send({"open": {"source": source, "process": "acceptance"}})
@@ -58,7 +90,7 @@ class Stream:
     def send(self, request):
         print(json.dumps(request), file=self.process.stdin, flush=True)
 
-    def ask(self, request):
+    def exchange(self, request):
         """Returns the response, or None if the stream has ended."""
         self.send(request)
         text = ""
@@ -72,26 +104,27 @@ class Stream:
 
     def activate(self):
         heartbeat = {"heartbeat": {"namespaces": {"team": ""}}}
-        until("the stream is active", lambda: (self.ask(heartbeat) or {}).get("state", {}).get("active"))
+        until(
+            "the stream is active",
+            lambda: (self.exchange(heartbeat) or {}).get("state", {}).get("active"),
+        )
 
     def set_instances(self, addresses):
-        """Returns the ids that were refused."""
+        """Returns the rejected instance IDs."""
         fields = {"group": "main", "status": "INSTANCE_STATUS_READY"}
         instances = [
             {"namespace": "team", "instance": {"id": id, "address": address} | fields}
             for id, address in addresses.items()
         ]
-        response = self.ask({"instances": {"service": "mixed", "instances": instances}})
+        response = self.exchange({"instances": {"service": "mixed", "instances": instances}})
         require(response and "result" in response, f"the response to a set is {response}")
-        return {refused["instanceId"] for refused in response["result"].get("rejected", [])}
+        return {rejected["instanceId"] for rejected in response["result"].get("rejected", [])}
 
 
 def other_source(run):
     for role in ["source/a", "source/b", "service/mixed"]:
         trimtab(f"cert issue {role} --out certs/{role}")
-    program = (
-        "--service mixed --group main --id by-run --port 8099 --tls certs/service/mixed -- python3 -m http.server 8099"
-    )
+    program = "--service mixed --group main --id by-run --port 8099 --tls certs/service/mixed -- python3 -m http.server 8099"
     process = start("run", ["trimtab", "run", *program.split()])
     run.cleanup.callback(process.wait)
     run.cleanup.callback(process.terminate)
@@ -102,30 +135,41 @@ def other_source(run):
     b = Stream(run, "certs/source/b", "b")
     b.activate()
     require(not b.set_instances({"of-b": "127.0.0.2:80"}), "source b cannot set its instance")
-    before = stage.instances("mixed")
+    before = fixture.instances("mixed")
     require(len(before) == 2, f"the instances are {before}")
 
-    commands = ["switch catalog v1", "instance drain mixed of-b", "instance drain mixed by-run", "source remove b"]
+    commands = [
+        "switch catalog v1",
+        "instance drain mixed of-b",
+        "instance drain mixed by-run",
+        "source remove b",
+    ]
     for command in commands:
         done = trimtab(f"{command} --tls certs/source/a --output json", may_fail=True)
         denied = done.returncode == 1 and PERMISSION_DENIED in done.stderr
         require(denied, f"{command} exited with {done.returncode}: {done.stderr}")
     a = Stream(run, "certs/source/a", "a")
     a.activate()
-    refused = a.set_instances({"of-b": "127.0.0.3:80", "by-run": "127.0.0.4:80", "of-a": "127.0.0.5:80"})
-    require(refused == {"of-b", "by-run"}, f"the refused instances are {refused}")
+    rejected = a.set_instances(
+        {"of-b": "127.0.0.3:80", "by-run": "127.0.0.4:80", "of-a": "127.0.0.5:80"}
+    )
+    require(rejected == {"of-b", "by-run"}, f"the rejected instances are {rejected}")
     a.set_instances({"at-b": "127.0.0.2:80", "at-run": "127.0.0.1:8099"})
     a.set_instances({})
-    require(a.ask({"services": {}}), "the empty list of services got no response")
+    require(a.exchange({"services": {}}), "the empty list of services got no response")
 
     impostor = Stream(run, "certs/source/a", "b")
     impostor.process.communicate()
     # grpcurl adds 64 to the status code.
     require(
-        impostor.process.returncode == 64 + 7, f"exit code {impostor.process.returncode} of grpcurl as another source"
+        impostor.process.returncode == 64 + 7,
+        f"exit code {impostor.process.returncode} of grpcurl as another source",
     )
-    require(stage.instances("mixed") == before, f"the instances changed to {stage.instances('mixed')}")
+    require(
+        fixture.instances("mixed") == before,
+        f"the instances changed to {fixture.instances('mixed')}",
+    )
     return (
-        f"source/a was refused {len(commands)} commands and the stream of b; "
+        f"source/a was denied {len(commands)} commands and the stream of b; "
         "its sets with foreign ids and addresses changed 0 of 2 instances"
     )
