@@ -220,29 +220,47 @@ fn is_in_window(at: Duration, now: Duration) -> bool {
 }
 
 fn add(totals: &mut RequestTotals, load: &Load) {
-    let requests = load.requests.min(REQUESTS_PER_REPORT_MAX);
+    let Load {
+        requests,
+        errors,
+        ambiguous_errors,
+        client_errors,
+        redirects,
+        cancelled,
+        sticky_requests,
+        fallback_requests,
+        fallback_errors,
+        retried,
+        unreachable,
+        time_in_flight,
+        latency_total,
+        ref latencies,
+        last_request_age: _,
+    } = *load;
+
+    let requests = requests.min(REQUESTS_PER_REPORT_MAX);
     totals.requests = totals.requests.wrapping_add(requests);
-    totals.errors = totals.errors.wrapping_add(load.errors.min(requests));
+    totals.errors = totals.errors.wrapping_add(errors.min(requests));
 
     let count = |total: &mut u64, count: u64| {
         *total = total.wrapping_add(count.min(REQUESTS_PER_REPORT_MAX));
     };
-    count(&mut totals.ambiguous_errors, load.ambiguous_errors);
-    count(&mut totals.client_errors, load.client_errors);
-    count(&mut totals.redirects, load.redirects);
-    count(&mut totals.cancelled, load.cancelled);
-    count(&mut totals.sticky_requests, load.sticky_requests);
-    count(&mut totals.fallback_requests, load.fallback_requests);
-    count(&mut totals.fallback_errors, load.fallback_errors);
-    count(&mut totals.retried, load.retried);
-    count(&mut totals.unreachable, load.unreachable);
+    count(&mut totals.ambiguous_errors, ambiguous_errors);
+    count(&mut totals.client_errors, client_errors);
+    count(&mut totals.redirects, redirects);
+    count(&mut totals.cancelled, cancelled);
+    count(&mut totals.sticky_requests, sticky_requests);
+    count(&mut totals.fallback_requests, fallback_requests);
+    count(&mut totals.fallback_errors, fallback_errors);
+    count(&mut totals.retried, retried);
+    count(&mut totals.unreachable, unreachable);
 
-    let millis = u64::try_from(load.time_in_flight.as_millis());
+    let millis = u64::try_from(time_in_flight.as_millis());
     count(&mut totals.in_flight_millis, millis.unwrap_or(u64::MAX));
-    let micros = load.latency_total.as_micros() as u64;
+    let micros = latency_total.as_micros() as u64;
     totals.latency_micros = totals.latency_micros.wrapping_add(micros);
 
-    let counts = load.latencies.to_counts();
+    let counts = latencies.to_counts();
     let buckets = &mut totals.latency_buckets;
     buckets.resize(buckets.len().max(counts.len()), 0);
     for (total, count) in buckets.iter_mut().zip(counts) {

@@ -70,7 +70,35 @@ fn severity(kind: AlarmKind) -> Severity {
         | AlarmKind::TaskFailing
         | AlarmKind::ClusterIdMismatch => Severity::Critical,
         AlarmKind::CertificateRenewalDue | AlarmKind::RollingUpdate => Severity::Warning,
-        _ => Severity::Error,
+        AlarmKind::Unspecified
+        | AlarmKind::FailoverUnavailable
+        | AlarmKind::GroupDown
+        | AlarmKind::TooFewInstances
+        | AlarmKind::InstancesSuspect
+        | AlarmKind::MassExpiry
+        | AlarmKind::InstanceConflict
+        | AlarmKind::ReleaseHighErrorRate
+        | AlarmKind::ReleaseHighLatency
+        | AlarmKind::TrafficSplitMismatch
+        | AlarmKind::CallersLagging
+        | AlarmKind::UpdatesRejected
+        | AlarmKind::CallersUnknown
+        | AlarmKind::InstanceHighErrorRate
+        | AlarmKind::RolloutHeld
+        | AlarmKind::CheckOverdue
+        | AlarmKind::WeightsBypassed
+        | AlarmKind::RouteUnconfirmed
+        | AlarmKind::SourceStale
+        | AlarmKind::ReplicaUnreachable
+        | AlarmKind::ReplicaDisk
+        | AlarmKind::ReplicaLagging
+        | AlarmKind::Overloaded
+        | AlarmKind::SizeQuota
+        | AlarmKind::AuditLogFailing
+        | AlarmKind::CertificateInvalid
+        | AlarmKind::Plaintext
+        | AlarmKind::EurekaBridgeFailing
+        | AlarmKind::WebhookFailing => Severity::Error,
     }
 }
 

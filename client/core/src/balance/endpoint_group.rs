@@ -81,9 +81,13 @@ impl<T> EndpointGroup<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let name = Arc::clone(&group.name);
+        let (uses_hash, is_round_robin) = match config.balancing {
+            Balancing::LeastLoaded => (false, false),
+            Balancing::RoundRobin => (false, true),
+            Balancing::ConsistentHash => (true, false),
+        };
 
         // The hash table and the zones cover all candidates, including those that take no calls.
-        let uses_hash = config.balancing == Balancing::ConsistentHash;
         let table_endpoints =
             uses_hash.then(|| group.candidates.iter().map(id_and_capacity).collect());
         let zones: Vec<Arc<str>> = match config.zone {
@@ -107,7 +111,6 @@ impl<T> EndpointGroup<T> {
             Some(zone) => LocalityWeights::by_zone(zone, zones.into_iter(), &mut endpoints),
             None => LocalityWeights::by_capacity(&endpoints),
         };
-        let is_round_robin = config.balancing == Balancing::RoundRobin;
         let mut tier = |first: usize, weights: Vec<u32>, current| {
             let ids = endpoints[first..]
                 .iter()

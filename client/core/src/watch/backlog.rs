@@ -94,26 +94,45 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
     for mut delta in later {
         move_instances(&mut delta, &mut instances);
 
-        merged.revision = delta.revision;
-        merged.digest = delta.digest;
-        if !delta.weights.is_empty() {
-            merged.weights = delta.weights;
-            merged.bucket_order = delta.bucket_order;
+        let ViewDelta {
+            service: _,
+            from_revision: _,
+            revision,
+            digest,
+            weights,
+            policy,
+            route_revision,
+            groups,
+            removed_groups,
+            instances: _,
+            statuses: _,
+            removed_instances: _,
+            address_reuse_revision,
+            ack_after_ms: _,
+            rules,
+            bucket_order,
+            canary,
+        } = delta;
+
+        merged.revision = revision;
+        merged.digest = digest;
+        if !weights.is_empty() {
+            merged.weights = weights;
+            merged.bucket_order = bucket_order;
         }
-        merged.rules = delta.rules.or(merged.rules.take());
-        merged.policy = delta.policy.or(merged.policy);
-        merged.canary = delta.canary.or(merged.canary.take());
-        merged.route_revision = delta.route_revision.max(merged.route_revision);
-        merged.address_reuse_revision = delta
-            .address_reuse_revision
+        merged.rules = rules.or(merged.rules.take());
+        merged.policy = policy.or(merged.policy);
+        merged.canary = canary.or(merged.canary.take());
+        merged.route_revision = route_revision.max(merged.route_revision);
+        merged.address_reuse_revision = address_reuse_revision
             .max(merged.address_reuse_revision);
 
         // A delta first removes groups. Then it sets the others, in their order.
         merged
             .groups
-            .retain(|group| !delta.removed_groups.contains(&group.name));
-        merged.groups.extend(delta.groups);
-        merged.removed_groups.extend(delta.removed_groups);
+            .retain(|group| !removed_groups.contains(&group.name));
+        merged.groups.extend(groups);
+        merged.removed_groups.extend(removed_groups);
     }
 
     for (id, change) in instances {

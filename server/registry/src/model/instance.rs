@@ -6,7 +6,7 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::num::{NonZeroU16, NonZeroU32};
 
-use crate::model::instance::shared_attributes::Attributes;
+use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use crate::model::printable::quoted;
 use crate::model::revision::Revision;
@@ -286,6 +286,44 @@ impl Instance {
     /// The revision at which the process of the instance registered first.
     pub fn address_since(&self) -> Revision {
         self.address_since
+    }
+
+    /// Whether callers see no difference between two versions of an instance, status aside.
+    pub fn is_same_endpoint_as(&self, other: &Instance) -> bool {
+        // A new field that callers can see must be compared here, or deltas will omit its changes.
+        let Self {
+            id: _,
+            address,
+            attributes,
+            process_id: _,
+            address_since: _,
+            lease: _,
+            suspect_since: _,
+            capacity_override: _,
+            declared_status: _,
+            force_drained: _,
+            is_torn_down: _,
+            status_sequence: _,
+            not_ready: _,
+        } = self;
+        let SharedAttributes {
+            ttl: _,
+            capacity: _,
+            group,
+            zone,
+            metadata: _,
+            tls_identity,
+            may_take_address: _,
+            registered_by: _,
+            origin: _,
+        } = &*attributes.shared;
+
+        group == other.group()
+            && address == other.address()
+            && zone == other.zone()
+            && self.capacity() == other.capacity()
+            && self.metadata() == other.metadata()
+            && tls_identity.as_ref() == other.tls_identity()
     }
 
     /// Whether this instance and `other` belong to the same process.

@@ -93,9 +93,15 @@ impl Count {
 
 impl Totals {
     pub(super) fn merge(&mut self, other: &Totals) {
-        self.canary.merge(&other.canary, 1.0);
-        self.control += other.control;
-        self.tolerated += other.tolerated;
+        let Totals {
+            canary,
+            control,
+            tolerated,
+        } = other;
+
+        self.canary.merge(canary, 1.0);
+        self.control += *control;
+        self.tolerated += *tolerated;
     }
 
     /// The highest rate of the canary that passes. `None` until both releases have had a call.

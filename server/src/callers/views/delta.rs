@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::route::Route;
 use trimtab_registry::view::ServiceView;
 
 /// The parts of a service that changed between two revisions. The view of the later revision has
@@ -47,6 +48,12 @@ impl Step {
         let before = old.effective_route();
         let after = new.effective_route();
         let same_route = Arc::ptr_eq(before, after);
+        let Route {
+            weights,
+            policy,
+            rules,
+            bucket_order,
+        } = &**after;
 
         let groups = changed_groups(old, new);
         let instances = changed_instances(&old.instances, &new.instances);
@@ -61,9 +68,9 @@ impl Step {
             from: old.revision.0,
             to: new.revision.0,
             weights: !same_route
-                && (before.weights != after.weights || before.bucket_order != after.bucket_order),
-            rules: !same_route && before.rules != after.rules,
-            policy: !same_route && before.policy != after.policy,
+                && (before.weights != *weights || before.bucket_order != *bucket_order),
+            rules: !same_route && before.rules != *rules,
+            policy: !same_route && before.policy != *policy,
             route_revision: old.route_revision != new.route_revision,
             address_reuse: old.address_reuse != new.address_reuse,
             canary: old.canary != new.canary,
@@ -74,17 +81,31 @@ impl Step {
     }
 
     pub fn extend(&mut self, next: &Step) {
-        self.to = next.to;
-        self.weights |= next.weights;
-        self.rules |= next.rules;
-        self.policy |= next.policy;
-        self.route_revision |= next.route_revision;
-        self.address_reuse |= next.address_reuse;
-        self.canary |= next.canary;
-        self.is_routine &= next.is_routine;
+        let Step {
+            from: _,
+            to,
+            weights,
+            rules,
+            policy,
+            route_revision,
+            address_reuse,
+            canary,
+            groups,
+            instances,
+            is_routine,
+        } = next;
 
-        self.groups.extend(next.groups.iter().cloned());
-        for (id, extent) in &next.instances {
+        self.to = *to;
+        self.weights |= weights;
+        self.rules |= rules;
+        self.policy |= policy;
+        self.route_revision |= route_revision;
+        self.address_reuse |= address_reuse;
+        self.canary |= canary;
+        self.is_routine &= is_routine;
+
+        self.groups.extend(groups.iter().cloned());
+        for (id, extent) in instances {
             let known = self.instances.entry(id.clone()).or_insert(*extent);
             *known = (*known).max(*extent);
         }
@@ -147,13 +168,7 @@ fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<I
 
 /// How much changed of the data that callers use; `None` if nothing did.
 fn extent(before: &Instance, after: &Instance) -> Option<Extent> {
-    let same = before.group() == after.group()
-        && before.address() == after.address()
-        && before.zone() == after.zone()
-        && before.capacity() == after.capacity()
-        && before.metadata() == after.metadata()
-        && before.tls_identity() == after.tls_identity();
-    if same {
+    if before.is_same_endpoint_as(after) {
         (before.status() != after.status()).then_some(Extent::Status)
     } else {
         Some(Extent::Full)

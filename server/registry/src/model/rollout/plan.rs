@@ -139,12 +139,31 @@ impl Plan {
 
     /// Whether both plans apply the same signals and thresholds.
     pub(crate) fn has_same_signals(&self, other: &Self) -> bool {
-        self.thresholds == other.thresholds
-            && self.ignore == other.ignore
-            && self.counters == other.counters
-            && self.queries == other.queries
-            && self.if_no_data == other.if_no_data
-            && self.allow_bypass == other.allow_bypass
+        let Self {
+            steps: _,
+            step_seconds: _,
+            bake_seconds: _,
+            pause_at: _,
+            pause_for_checks: _,
+            check_timeout_seconds: _,
+            thresholds,
+            if_held: _,
+            if_no_data,
+            report_only: _,
+            ignore,
+            counters,
+            queries,
+            allow_bypass,
+            teardown_after_seconds: _,
+            is_bake: _,
+        } = other;
+
+        self.thresholds == *thresholds
+            && self.ignore == *ignore
+            && self.counters == *counters
+            && self.queries == *queries
+            && self.if_no_data == *if_no_data
+            && self.allow_bypass == *allow_bypass
     }
 
     /// Checks the bounds.

@@ -51,10 +51,19 @@ pub struct ClusterPolicy {
 impl ClusterPolicy {
     /// The policy of a cluster with this number of own instances.
     pub fn new(policy: &RoutePolicy, instances: usize) -> ClusterPolicy {
-        let ejects = instances > 1 && !policy.outliers.disabled;
+        let RoutePolicy {
+            fallback: _,
+            balancing,
+            prefer_zone: _,
+            subset_size: _,
+            slow_start: _,
+            outliers,
+        } = *policy;
+
+        let ejects = instances > 1 && !outliers.disabled;
         ClusterPolicy {
-            balancing: policy.balancing,
-            outliers: ejects.then_some(policy.outliers),
+            balancing,
+            outliers: ejects.then_some(outliers),
         }
     }
 
@@ -113,8 +122,14 @@ impl ClusterPolicy {
             return unreachable;
         };
 
-        let first = Duration::from_millis(outliers.base_ejection.as_millis());
-        let failures = Some(outliers.consecutive_failures.get());
+        let OutlierPolicy {
+            disabled: _,
+            consecutive_failures,
+            max_ejected_percent: _,
+            base_ejection,
+        } = outliers;
+        let first = Duration::from_millis(base_ejection.as_millis());
+        let failures = Some(consecutive_failures.get());
         let common = OutlierDetection {
             base_ejection_time: first.try_into().ok(),
             max_ejection_time: first.max(EJECTION_MAX).try_into().ok(),
