@@ -68,6 +68,7 @@ mod serve;
 mod single_endpoint;
 mod snapshot;
 mod sources;
+mod spans;
 #[cfg(feature = "full")]
 mod split_brain;
 mod statefulset;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
+use tracing::Instrument as _;
 use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
 use trimtab_client_core::outcome::Outcome;
@@ -94,7 +95,9 @@ impl Subchannel {
             closing: CancellationToken::new(),
         });
 
-        tokio::spawn(Arc::clone(&subchannel).run());
+        // A root span, so that a long-lived connection doesn't keep an application's span open.
+        let span = tracing::debug_span!(parent: None, "endpoint", %address);
+        tokio::spawn(Arc::clone(&subchannel).run().instrument(span));
         subchannel
     }
 

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
+use tracing::Instrument as _;
 use trimtab_client_core::backoff::Backoff;
 use trimtab_client_core::watch::cluster_mismatch::{INSTANCE_SEARCH_TIMEOUT, MismatchTracker};
 use trimtab_proto::v1 as wire;
@@ -89,9 +90,11 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             let position = connection.position;
             let replica = replicas.endpoint_at(position);
 
+            let span = tracing::debug_span!("keepalive", %replica);
+            span.in_scope(|| tracing::debug!("opening keepalive stream"));
             let opened = Instant::now();
             let stream = KeepaliveStream::run(&replicas, &leases, accepts_other_cluster, channel);
-            let (ended, has_response) = stream.await;
+            let (ended, has_response) = stream.instrument(span.clone()).await;
 
             let reason = match ended {
                 StreamEnd::Idle => continue,
@@ -114,6 +117,7 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 backoff.reset();
             }
             tracing::debug!(
+                parent: &span,
                 replica,
                 reason,
                 "keepalive stream ended, trying another replica"

@@ -49,14 +49,19 @@ impl Connector {
         let limit = self.timeout.get();
 
         for address in rotated(self.addresses().await?, generation) {
+            let span = tracing::debug_span!("registry", replica = %self.authority, %address);
             let error = match timeout(limit, self.connect_to(address)).await {
-                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Ok(stream)) => {
+                    span.in_scope(|| tracing::debug!("connected"));
+                    return Ok(stream);
+                }
                 Ok(Err(error)) => error,
                 Err(_) => {
                     let reason = format!("no connection within {limit:.1?}");
                     ConnectError::Io(io::Error::new(io::ErrorKind::TimedOut, reason))
                 }
             };
+            span.in_scope(|| tracing::debug!(?error, "failed to connect"));
             // An error about certificates is more useful than an error of the network.
             if matches!(failure, ConnectError::Io(_)) {
                 failure = error;

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tracing::Instrument as _;
 use trimtab_client_core::caller_info::CallerInfo;
 use trimtab_client_core::watch::protocol::{DisconnectReason, WatchProtocol};
 use trimtab_client_core::watch::reconnect::Reconnect;
@@ -51,8 +52,11 @@ pub(crate) async fn run(
             let mut protocol =
                 subscriptions.read(|watched| WatchProtocol::new(&hello, watched, accepted));
 
+            let span = tracing::debug_span!("watch", replica = %endpoint);
+            span.in_scope(|| tracing::debug!("opening watch stream"));
             let ended = tokio::select! {
-                ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel) => ended,
+                ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel)
+                    .instrument(span.clone()) => ended,
                 // Only the first message of a stream names the release of the caller. So a change
                 // of the release needs a new stream.
                 Ok(()) = caller.changed() => continue,
@@ -62,7 +66,7 @@ pub(crate) async fn run(
             subscriptions.set_untrusted(failed.untrusted(&replicas));
             let reason = ended.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));
             let was_established = protocol.is_established();
-            log(&reason, was_established, endpoint);
+            span.in_scope(|| log(&reason, was_established, endpoint));
 
             let at = (position, Instant::now());
             let delay = reconnect.on_disconnect(at, &reason, was_established, &mut rand::rng());

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
-use tracing::{debug, warn};
+use tracing::{Instrument as _, debug, warn};
 use trimtab_tls::accept::ServerStream;
 
 use crate::net::admission::connection::Connection;
@@ -103,6 +103,7 @@ impl Http {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, stream: F) {
+        let stream = stream.in_current_span();
         match self.0.clone() {
             None => tokio::spawn(stream),
             Some(quota) => {

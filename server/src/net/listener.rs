@@ -13,6 +13,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
+use tracing::{Instrument as _, debug, debug_span};
 use trimtab_tls::accept::ServerStream;
 
 use crate::audit::Audit;
@@ -119,13 +120,16 @@ impl Listener {
                 SockRef::from(&socket).set_tcp_keepalive(&keepalive.with_interval(PING_INTERVAL));
 
             let listener = Arc::clone(self);
-            self.tasks.spawn(async move {
+            let task = async move {
+                debug!("connection accepted");
                 let opening = listener.open(socket, from, permits);
                 if let Some(Err(close)) = listener.http.draining.run_until_cancelled(opening).await
                 {
                     listener.count(close);
                 }
-            });
+            };
+            let span = debug_span!("connection", port = ?self.http.port, remote = %from);
+            self.tasks.spawn(task.instrument(span));
         }
     }
 
@@ -202,7 +206,7 @@ impl Listener {
             &self.http.main_runtime
         };
         let serving = Arc::clone(self).serve(Box::new(socket), entry, permits);
-        self.tasks.spawn_on(serving, runtime);
+        self.tasks.spawn_on(serving.in_current_span(), runtime);
         Ok(())
     }
 
@@ -252,7 +256,10 @@ impl Listener {
     ) {
         let connection = self.acceptor.admission.connect(Arc::clone(&entry.client));
         let close = tokio::select! {
-            () = self.http.serve(socket, &connection) => return,
+            () = self.http.serve(socket, &connection) => {
+                debug!("connection closed");
+                return;
+            }
             () = entry.closed() => CloseReason::Certificate,
             () = evicted(&mut permits.evictable) => CloseReason::Evicted,
             () = slow_clients::wait_until_too_slow(&connection) => CloseReason::Slow,
@@ -265,6 +272,7 @@ impl Listener {
     }
 
     fn count(&self, close: CloseReason) {
+        debug!(reason = ?close, "connection closed");
         self.acceptor.admission.rejections.count_close(close);
     }
 }

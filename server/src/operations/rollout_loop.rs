@@ -91,6 +91,7 @@ fn spawn_query(operations: &Operations, target: QueryTarget, tasks: &mut JoinSet
 fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut JoinSet<()>) {
     match decision {
         Decision::Move(command) => {
+            let _entered = debug_span!("rollout", id = command.id.0).entered();
             debug!(
                 rollout = command.id.0,
                 to = ?command.to,
@@ -99,10 +100,10 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
                 "rollout move decided"
             );
 
-            let span = debug_span!("rollout_move", rollout = command.id.0);
-            tasks.spawn(propose(operations, command).instrument(span));
+            tasks.spawn(propose(operations, command).in_current_span());
         }
         Decision::TearDown { id, service, group } => {
+            let _entered = debug_span!("rollout", id = id.0, %service, %group).entered();
             debug!(rollout = id.0, %service, %group, "teardown of a control is due");
 
             let request = TeardownRequest {
@@ -110,8 +111,7 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
                 group: group.to_string(),
                 ..TeardownRequest::default()
             };
-            let span = debug_span!("rollout_teardown", rollout = id.0, %service, %group);
-            tasks.spawn(tear_down(operations, id, request).instrument(span));
+            tasks.spawn(tear_down(operations, id, request).in_current_span());
         }
     }
 }

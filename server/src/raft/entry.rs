@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};
+use tracing::{Span, debug_span};
 use trimtab_registry::command::Command;
 use trimtab_registry::snapshot::Snapshot;
 use trimtab_registry::state::Registry;
@@ -34,6 +35,15 @@ pub struct ProposalId {
 }
 
 impl ProposalId {
+    /// Creates a span whose fields identify this proposal on every replica.
+    pub(super) fn span(self) -> Span {
+        debug_span!(
+            "proposal",
+            id = %format_args!("{:x}-{}", self.incarnation, self.sequence),
+            term = self.term,
+        )
+    }
+
     /// The context of the log entry.
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];

@@ -363,7 +363,12 @@ impl Handle {
         response: oneshot::Receiver<Result<ProposalResult, ProposeError>>,
     ) -> Result<Outcome, ProposeError> {
         match timeout_at(deadline, response).await {
-            Ok(Ok(response)) => response?.result.map_err(ProposeError::Rejected),
+            Ok(Ok(response)) => {
+                let ProposalResult { index, result } = response?;
+                // The index links the caller's span to the proposal's span on the Raft thread.
+                tracing::debug!(index, "proposal completed");
+                result.map_err(ProposeError::Rejected)
+            }
             // The channel was dropped without an answer, so the Raft thread has stopped before it
             // took the request from the queue.
             Ok(Err(_)) => Err(self.stopped()),

@@ -369,9 +369,18 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
         let rejected = self.replica.propose(commands).err();
         for (id, reply) in replies {
+            let _entered = id.span().entered();
             match rejected {
-                None => self.proposals.add(id, reply),
+                None => {
+                    tracing::debug!(
+                        leader = %self.replica.leader_id(),
+                        forwarded = self.replica.leader_id() != self.replica.id(),
+                        "proposed"
+                    );
+                    self.proposals.add(id, reply);
+                }
                 Some(reason) => {
+                    tracing::debug!(error = %self.rejection(reason), "proposal dropped");
                     let _ = reply.send(Err(self.rejection(reason)));
                 }
             }

@@ -233,6 +233,7 @@ impl Session {
             let host = self.client.address.ip().to_canonical();
             let callers = &self.shared.callers;
             let kind = client.caller_kind(&name, host);
+            debug!(caller = ?name, "xDS client identified");
             let connection = callers.connect(id, name, kind);
 
             callers.set_details(
@@ -257,6 +258,7 @@ impl Session {
         for action in self.stream.actions() {
             match action {
                 Action::Watch(service) => {
+                    debug!(%service, "subscribed");
                     let watched = WatchedService {
                         subscription: self.shared.views.subscribe(&service, &self.notifier),
                         tracked: self.shared.snapshots.track(&service),
@@ -265,6 +267,7 @@ impl Session {
                     self.services.insert(service, watched);
                 }
                 Action::Unwatch(service) => {
+                    debug!(%service, "unsubscribed");
                     self.services.remove(&service);
                     self.shared.snapshots.untrack(&service);
                     sparse_map::shrink(&mut self.services);
@@ -274,6 +277,7 @@ impl Session {
                 }
                 Action::AddCaller(service) => callers.subscribe(connection, service),
                 Action::Ack(service, revision) => {
+                    debug!(%service, revision, "update acknowledged");
                     callers.confirm(connection, &service, revision);
                 }
                 Action::Nack(service, reason) => {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 use trimtab_registry::replica::ReplicaId;
+use tracing::debug;
 use trimtab_load::dependencies::Source;
 use trimtab_load::load::parse_target_group;
 use trimtab_proto::REPORTED_INSTANCES_MAX;
@@ -160,6 +161,7 @@ impl WatchStream {
             let is_current = self.replica.is_current;
             let update = watched.and_then(|watched| watched.next_update(&service, is_current));
             if let Some(update) = update {
+                debug!(%service, "sending update");
                 return Poll::Ready(update);
             }
         }
@@ -189,6 +191,7 @@ impl WatchStream {
             }
             Some(watch_request::Kind::Unsubscribe(unsubscribe)) => {
                 let service = ServiceName::parse(&unsubscribe.service).map_err(from_invalid)?;
+                debug!(%service, "unsubscribed");
                 self.services.remove(&service);
                 sparse_map::shrink(&mut self.services);
                 self.notifier.forget(&service);
@@ -200,6 +203,7 @@ impl WatchStream {
                 if let Some(watched) = self.services.get(&service)
                     && ack.revision <= watched.latest_revision
                 {
+                    debug!(%service, revision = ack.revision, "update acknowledged");
                     self.callers.confirm(connection, &service, ack.revision);
                 }
             }
@@ -241,6 +245,7 @@ impl WatchStream {
         let caller_id = self.client.with_owner(hello.caller_id);
         let name = self.client.qualified_id(&hello.name);
         self.source = self.client.source_of_requests(&hello.part_of);
+        debug!(caller = ?name, observer = hello.observer, "watch started");
 
         if hello.observer {
             self.connection = Some(self.callers.connect_observer());
@@ -282,6 +287,7 @@ impl WatchStream {
             )));
         }
 
+        debug!(%service, "subscribed");
         match self.services.get_mut(&service) {
             Some(watched) => watched.restart(request),
             None => {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
+use tracing::Instrument as _;
 use trimtab_proto::v1::{
     KnownService, RejectedInstance, ServiceInstances, SourceInstance, SourceServices, SyncResult,
 };
@@ -40,10 +41,11 @@ impl SourceWriter {
     /// written.
     pub(crate) async fn write(self, set: ServiceInstances) -> Result<SyncResult, Status> {
         // The task keeps the lock until its commands are applied, also if the stream breaks.
-        let task = tokio::spawn(async move {
+        let write = async move {
             let _lock = self.lock().await?;
             self.write_locked(set).await
-        });
+        };
+        let task = tokio::spawn(write.in_current_span());
         task.await
             .map_err(|error| Status::unavailable(error.to_string()))?
     }

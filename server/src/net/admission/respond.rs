@@ -22,7 +22,7 @@ use crate::net::admission::http_error::HttpError;
 use crate::net::admission::limits::HEADERS_MAX;
 use crate::net::admission::methods::{Method, Methods};
 use crate::net::admission::rejection::AdmissionError;
-use crate::net::admission::response_body::ResponseBody;
+use crate::net::admission::response_body::{ResponseBody, StreamSpan};
 
 /// The requests that a port serves.
 #[derive(Clone, Copy, Debug)]
@@ -158,7 +158,10 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
 
         let is_essential = self.method.is_some_and(Method::is_essential) || client.is_privileged();
         let connection = Arc::clone(&self.connection);
-        let response = response.map(|body| ResponseBody::new(body, connection, is_essential));
+        let accepted = self.method.filter(|_| error.is_none());
+        let span = accepted.and_then(|method| StreamSpan::open(method.kind));
+        let response =
+            response.map(|body| ResponseBody::new(body, connection, is_essential).with_span(span));
         Poll::Ready(Ok(response))
     }
 }

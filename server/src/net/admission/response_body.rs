@@ -3,6 +3,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -10,9 +11,11 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
+use tracing::{Span, debug, debug_span};
 
 use crate::net::admission::connection::Connection;
 use crate::net::admission::limits::MEMORY_CHECK_INTERVAL;
+use crate::net::admission::methods::Kind;
 
 pub(crate) struct ResponseBody {
     body: Body,
@@ -20,7 +23,43 @@ pub(crate) struct ResponseBody {
     /// An essential response is neither counted nor paused.
     is_essential: bool,
     pause: Option<Pin<Box<Sleep>>>,
+    span: Option<StreamSpan>,
 }
+
+/// The span of a streaming response, which is polled after its handler has returned.
+///
+/// Boxed to keep bodies small while debug logging is off.
+pub(super) struct StreamSpan(Box<Span>);
+
+// === impl StreamSpan ===
+
+impl StreamSpan {
+    /// Opens a child of the current span, if this kind of method streams and the span is enabled.
+    pub(super) fn open(kind: Kind) -> Option<Self> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
+        let span = match kind {
+            Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Follow => {
+                debug_span!("stream", id = NEXT_ID.fetch_add(1, Ordering::Relaxed))
+            }
+            Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Peer => return None,
+        };
+        if span.is_disabled() {
+            return None;
+        }
+
+        span.in_scope(|| debug!("stream opened"));
+        Some(Self(Box::new(span)))
+    }
+}
+
+impl Drop for StreamSpan {
+    fn drop(&mut self) {
+        self.0.in_scope(|| debug!("stream closed"));
+    }
+}
+
+// === impl ResponseBody ===
 
 impl ResponseBody {
     pub(super) fn new(body: Body, connection: Arc<Connection>, is_essential: bool) -> Self {
@@ -29,7 +68,12 @@ impl ResponseBody {
             connection,
             is_essential,
             pause: None,
+            span: None,
         }
+    }
+
+    pub(super) fn with_span(self, span: Option<StreamSpan>) -> Self {
+        Self { span, ..self }
     }
 
     fn should_pause(&self) -> bool {
@@ -40,6 +84,9 @@ impl ResponseBody {
 
     fn count(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
         if let Some(trailers) = frame.trailers_ref() {
+            if self.span.is_some() {
+                debug!(status = ?Status::from_header_map(trailers), "ending stream");
+            }
             self.connection.admission.rejections.count_grpc(trailers);
         }
         if self.is_essential {
@@ -64,8 +111,10 @@ impl HttpBody for ResponseBody {
             self.pause = None;
         }
 
-        let frame = Pin::new(&mut self.body).poll_frame(context);
-        frame.map_ok(|frame| self.count(frame))
+        let this = &mut *self;
+        let _entered = this.span.as_ref().map(|span| span.0.enter());
+        let frame = Pin::new(&mut this.body).poll_frame(context);
+        frame.map_ok(|frame| this.count(frame))
     }
 
     fn is_end_stream(&self) -> bool {

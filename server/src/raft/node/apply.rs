@@ -170,6 +170,11 @@ impl Replica {
         let applied = self.registry.apply(at, &command);
         effects.events.extend(applied.events);
         if let Some(id) = ProposalId::from_bytes(&entry.context) {
+            let _entered = id.span().entered();
+            match &applied.outcome {
+                Ok(_) => tracing::debug!(index = entry.index, "proposal applied"),
+                Err(error) => tracing::debug!(index = entry.index, %error, "proposal rejected"),
+            }
             effects.applied_proposals.push(AppliedProposal {
                 id,
                 index: entry.index,

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use trimtab_registry::replica::ReplicaId;
+use tracing::Instrument as _;
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::internal::v1::RaftRequest;
 
@@ -148,7 +149,9 @@ fn open(peers: &Peers, peer: Peer, reports: &ReportFn) -> PeerStream {
         queue,
         Arc::clone(reports),
     );
-    peers.raft_runtime().spawn(task);
+    let span =
+        tracing::debug_span!(parent: None, "peer", id = %peer.id, address = %peer.contact.address);
+    peers.raft_runtime().spawn(task.instrument(span));
 
     PeerStream {
         peer,
@@ -201,7 +204,12 @@ async fn keep_open(
     // The connection is opened only when there is a message.
     while let Some(first) = queue.recv().await {
         let opened = Instant::now();
+        tracing::debug!("opening Raft stream");
         let ended = stream(&local, &peer, first, &mut queue).await;
+        tracing::debug!(
+            error = ended.as_ref().err().map(tracing::field::display),
+            "Raft stream ended"
+        );
         if matches!(ended, Ok(StreamEnd::Closed)) {
             return;
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
+use tracing::debug;
 use trimtab_proto::v1::sync_request::Request;
 use trimtab_proto::v1::sync_response::Response;
 use trimtab_proto::v1::{KnownService, SyncOpen, SyncRequest, SyncResponse, SyncState};
@@ -160,6 +161,7 @@ impl Session {
             .map_err(|reason| close_status(&self.components.cluster, reason))?;
 
         self.send_known_services(&key.source);
+        debug!(source = %key.source, "source identified");
         self.key = Some(key);
         Ok(())
     }
