@@ -26,7 +26,22 @@ const PAIR_OVERHEAD_BYTES: usize = 6;
 #[error("view of {service}: {reason}")]
 pub struct InvalidView {
     service: String,
-    reason: String,
+    reason: Defect,
+}
+
+/// What's wrong with an encoded view.
+#[derive(Debug, thiserror::Error)]
+enum Defect {
+    #[error("its checksum is wrong")]
+    Checksum,
+    #[error("it cannot be decoded: {source}")]
+    Decode { source: prost::DecodeError },
+    #[error("it has revision {revision} of {service}, and was sent as revision {sent_as}")]
+    Mismatch { service: String, revision: u64, sent_as: u64 },
+    #[error("its metadata has more than {COPIED_BYTES_MAX} bytes")]
+    MetadataTooLarge,
+    #[error("it has metadata for the missing instance {index}")]
+    MissingInstance { index: u32 },
 }
 
 /// A decoded view, as a replica reported it.
@@ -64,22 +79,19 @@ pub fn encode(mut view: View) -> ViewUpdate {
 /// # Errors
 /// The checksum is wrong, or the bytes are not a view of that service and revision.
 pub fn decode(update: &ViewUpdate) -> Result<View, InvalidView> {
-    let invalid = |reason: String| InvalidView {
+    let invalid = |reason: Defect| InvalidView {
         service: update.service.clone(),
         reason,
     };
 
     if checksum(&update.view) != update.checksum {
-        return Err(invalid("its checksum is wrong".to_owned()));
+        return Err(invalid(Defect::Checksum));
     }
 
     let mut view = View::decode(update.view.clone())
-        .map_err(|error| invalid(format!("it cannot be decoded: {error}")))?;
+        .map_err(|source| invalid(Defect::Decode { source }))?;
     if view.service != update.service || view.revision != update.revision {
-        return Err(invalid(format!(
-            "it has revision {} of {}, and was sent as revision {}",
-            view.revision, view.service, update.revision
-        )));
+        return Err(invalid(Defect::Mismatch { service: view.service, revision: view.revision, sent_as: update.revision }));
     }
 
     copy_shared_metadata(&mut view).map_err(invalid)?;
@@ -108,19 +120,17 @@ fn share_metadata(view: &mut View) {
     }
 }
 
-fn copy_shared_metadata(view: &mut View) -> Result<(), String> {
+fn copy_shared_metadata(view: &mut View) -> Result<(), Defect> {
     let mut copied_bytes = 0;
     for shared in take(&mut view.shared_metadata) {
         for index in shared.instance_indexes {
             copied_bytes += shared.key.len() + shared.value.len() + PAIR_OVERHEAD_BYTES;
             if copied_bytes > COPIED_BYTES_MAX {
-                return Err(format!(
-                    "its metadata has more than {COPIED_BYTES_MAX} bytes"
-                ));
+                return Err(Defect::MetadataTooLarge);
             }
 
             let Some(instance) = view.instances.get_mut(index as usize) else {
-                return Err(format!("it has metadata for the missing instance {index}"));
+                return Err(Defect::MissingInstance { index });
             };
             instance
                 .metadata
