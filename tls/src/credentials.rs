@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::{Mutex, MutexGuard};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -45,6 +45,15 @@ const CA_RENEWAL_TIME: Duration = Duration::from_secs(90 * 86_400);
 /// Maximum size of a TLS record, in bytes. Larger buffers do not stay in the cache of the
 /// processor.
 const RECORD_BYTES: usize = 4_096;
+
+/// Why rustls rejected the settings for an accepted connection.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ServerConfigError {
+    #[error(transparent)]
+    Protocol(#[from] rustls::Error),
+    #[error(transparent)]
+    Verifier(#[from] VerifierBuilderError),
+}
 
 /// The files of a directory. Cheap to clone. Clones share what was read.
 #[derive(Clone, Debug)]
@@ -333,11 +342,10 @@ impl LoadedCredentials {
         protocols: &[&str],
         allow_anonymous: bool,
         rejected_identity: &Arc<OnceLock<Identity>>,
-    ) -> Result<ServerConfig, String> {
+    ) -> Result<ServerConfig, ServerConfigError> {
         // `ClientVerifier` refuses expired and revoked certificates only with TLS 1.3.
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
-            .with_protocol_versions(&[&TLS13])
-            .map_err(|error| error.to_string())?
+            .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(self.client_verifier(allow_anonymous, rejected_identity)?)
             .with_cert_resolver(Arc::clone(&self.key) as _);
 
@@ -356,7 +364,7 @@ impl LoadedCredentials {
         &self,
         allow_anonymous: bool,
         rejected_identity: &Arc<OnceLock<Identity>>,
-    ) -> Result<Arc<ClientVerifier>, String> {
+    ) -> Result<Arc<ClientVerifier>, VerifierBuilderError> {
         let roots = Arc::clone(&self.roots);
         let mut builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER));
         if allow_anonymous {
@@ -364,7 +372,7 @@ impl LoadedCredentials {
         }
 
         Ok(Arc::new(ClientVerifier {
-            inner: builder.build().map_err(|error| error.to_string())?,
+            inner: builder.build()?,
             max_grace: self.max_grace,
             revoked: self.revoked.clone(),
             expired: self.expired.clone(),

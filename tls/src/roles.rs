@@ -57,9 +57,24 @@ struct Mapping {
     pattern: String,
 }
 
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("{0}")]
-pub struct MappingError(String);
+/// An invalid identity, role or role mapping. Each variant holds the input.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MappingError {
+    #[error("{0:?} is no identity; write spiffe://corp/ns/shop/sa/cart, dns:cart.corp, or the role of a certificate that `trimtab cert` made: service/cart")]
+    Identity(String),
+    #[error("{0:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1")]
+    Role(String),
+    #[error("{0:?}: write ROLE=PATTERN, for example service/{{name}}=spiffe://corp/ns/*/sa/{{name}}")]
+    Syntax(String),
+    #[error("{0:?}: a pattern begins with spiffe://, dns: or group:")]
+    Scheme(String),
+    #[error("{0:?}: {{name}} and * stand for a whole segment between two separators")]
+    PartialSegment(String),
+    #[error("{0:?}: {{name}} must be both in the role and once in the pattern, or in neither")]
+    UnmatchedPlaceholder(String),
+    #[error("{0:?}: write reader, deployer/SERVICE or operator, and then =group:NAME")]
+    Group(String),
+}
 
 impl RoleMapping {
     /// `own_identity` is the identity of this process. Each of `mappings` is ROLE=PATTERN, for example
@@ -115,9 +130,7 @@ pub fn parse_identity(text: &str) -> Result<Identity, MappingError> {
         return Ok(text.into());
     }
     let role = Role::parse(text).map_err(|_| {
-        MappingError(format!(
-            "{text:?} is no identity; write spiffe://corp/ns/shop/sa/cart, dns:cart.corp, or the role of a certificate that `trimtab cert` made: service/cart"
-        ))
+        MappingError::Identity(text.to_owned())
     })?;
     Ok(format!("spiffe://{TRUST_DOMAIN}/{role}").as_str().into())
 }
@@ -136,9 +149,7 @@ impl Role {
     /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `proxy/NAME`, `reader/NAME` or `reader`.
     pub fn parse(text: &str) -> Result<Role, MappingError> {
         let invalid = || {
-            MappingError(format!(
-                "{text:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1"
-            ))
+            MappingError::Role(text.to_owned())
         };
         let is_name =
             |name: &str| name == NAME || (!name.is_empty() && name.chars().all(is_allowed));
@@ -186,15 +197,12 @@ impl fmt::Display for Role {
 
 impl Mapping {
     fn parse(text: &str) -> Result<Mapping, MappingError> {
-        let error = |rule: &str| Err(MappingError(format!("{text:?}: {rule}")));
         let Some((role, pattern)) = text.split_once('=') else {
-            return error(
-                "write ROLE=PATTERN, for example service/{name}=spiffe://corp/ns/*/sa/{name}",
-            );
+            return Err(MappingError::Syntax(text.to_owned()));
         };
         Role::parse(role)?;
         if !pattern.starts_with("spiffe://") && !pattern.starts_with("dns:") {
-            return error("a pattern begins with spiffe://, dns: or group:");
+            return Err(MappingError::Scheme(text.to_owned()));
         }
 
         let placeholders = segments(pattern).filter(|segment| *segment == NAME).count();
@@ -203,7 +211,7 @@ impl Mapping {
         let stars_are_whole =
             segments(pattern).all(|segment| segment == "*" || !segment.contains('*'));
         if !placeholders_are_whole || !stars_are_whole {
-            return error("{name} and * stand for a whole segment between two separators");
+            return Err(MappingError::PartialSegment(text.to_owned()));
         }
 
         match (role.contains(NAME), placeholders) {
@@ -215,7 +223,7 @@ impl Mapping {
                     pattern.to_owned()
                 },
             }),
-            _ => error("{name} must be both in the role and once in the pattern, or in neither"),
+            _ => Err(MappingError::UnmatchedPlaceholder(text.to_owned())),
         }
     }
 

@@ -35,8 +35,7 @@ impl GroupMapping {
             group: group.to_owned(),
             grant,
         });
-        let rule = "write reader, deployer/SERVICE or operator, and then =group:NAME";
-        Some(mapping.ok_or_else(|| MappingError(format!("{text:?}: {rule}"))))
+        Some(mapping.ok_or_else(|| MappingError::Group(text.to_owned())))
     }
 }
 
