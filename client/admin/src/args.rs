@@ -138,22 +138,33 @@ impl SignalArgs {
     }
 }
 
+/// An error from [`duration`] or [`positive_duration`].
+#[derive(Debug, thiserror::Error)]
+pub enum ParseDurationError {
+    /// The input isn't a duration with a unit.
+    #[error("{0}; write for example 500ms, 30s or 2m")]
+    Invalid(#[source] humantime::DurationError),
+    /// The duration is zero but must be positive.
+    #[error("it must be more than 0")]
+    Zero,
+}
+
 /// Reads a duration such as "500ms", "30s" or "2m".
 ///
 /// # Errors
-/// The text is not a duration with a unit. The error is a message for the user.
-pub fn duration(text: &str) -> Result<Duration, String> {
+/// The text is not a duration with a unit.
+pub fn duration(text: &str) -> Result<Duration, ParseDurationError> {
     humantime::parse_duration(text)
-        .map_err(|error| format!("{error}; write for example 500ms, 30s or 2m"))
+        .map_err(ParseDurationError::Invalid)
 }
 
 /// Like [`duration`], but the duration must be more than 0.
 ///
 /// # Errors
-/// The text is not a duration with a unit, or it is 0. The error is a message for the user.
-pub fn positive_duration(text: &str) -> Result<Duration, String> {
+/// The text is not a duration with a unit, or it is 0.
+pub fn positive_duration(text: &str) -> Result<Duration, ParseDurationError> {
     match duration(text)? {
-        Duration::ZERO => Err("it must be more than 0".into()),
+        Duration::ZERO => Err(ParseDurationError::Zero),
         positive => Ok(positive),
     }
 }

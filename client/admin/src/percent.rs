@@ -24,27 +24,41 @@ impl Percent {
     }
 }
 
+/// An error from parsing a [`Percent`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParsePercentError {
+    /// A number below 1 without `%`, which could be meant as a fraction.
+    #[error("{text:?} can mean {percent} or {fraction}: write one of these")]
+    Ambiguous {
+/// The input.
+text: String,
+/// Its value as a percentage.
+percent: Percent,
+/// Its value as a fraction of 1.
+fraction: Percent,
+},
+    /// This input isn't a number from 0 to 100 with at most two decimals.
+    #[error("{0:?} is not a share: write 0 to 100 with at most two decimals, for example 12.5 or 12.5%")]
+    Invalid(String),
+}
+
 impl FromStr for Percent {
-    type Err = String;
+    type Err = ParsePercentError;
 
     /// Reads 0 to 100 with at most two decimals, such as `12.5` or `12.5%`.
     ///
     /// # Errors
     /// The text is not such a number. A number between 0 and 1 without `%` is refused too, because
-    /// it could be meant as a fraction. The error is a message for the user.
-    fn from_str(text: &str) -> Result<Self, String> {
+    /// it could be meant as a fraction.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         match basis_points(text) {
             Some(basis_points @ 1..100) if !text.ends_with('%') => {
                 let percent = Self { basis_points };
                 let fraction = Self::from_basis_points(basis_points * 100);
-                Err(format!(
-                    "{text:?} can mean {percent} or {fraction}: write one of these"
-                ))
+                Err(ParsePercentError::Ambiguous { text: text.to_owned(), percent, fraction })
             }
             Some(basis_points @ 0..=TOTAL_BASIS_POINTS) => Ok(Self { basis_points }),
-            _ => Err(format!(
-                "{text:?} is not a share: write 0 to 100 with at most two decimals, for example 12.5 or 12.5%"
-            )),
+            _ => Err(ParsePercentError::Invalid(text.to_owned())),
         }
     }
 }
@@ -114,7 +128,7 @@ mod tests {
     #[test]
     fn number_below_one_needs_a_percent_sign() {
         let message = "\"0.05\" can mean 0.05% or 5%: write one of these";
-        assert_eq!("0.05".parse::<Percent>().unwrap_err(), message);
+        assert_eq!("0.05".parse::<Percent>().unwrap_err().to_string(), message);
         assert!("0.99".parse::<Percent>().is_err());
         assert!("0.00".parse::<Percent>().is_ok());
     }
@@ -136,7 +150,7 @@ mod tests {
             "5%%",
             "99999999999",
         ] {
-            let error = text.parse::<Percent>().unwrap_err();
+            let error = text.parse::<Percent>().unwrap_err().to_string();
             assert!(error.contains(&format!("{text:?}")), "{text}");
         }
     }

@@ -19,6 +19,7 @@ use trimtab_client_core::watch::protocol::final_report;
 use trimtab_proto::v1::WatchRequest;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 
+use crate::error::Error;
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
@@ -35,6 +36,17 @@ pub(crate) struct FinalReporter {
     pub(crate) replicas: Replicas,
     pub(crate) caller: watch::Receiver<Arc<CallerInfo>>,
     pub(crate) subscriptions: Arc<SharedSubscriptions>,
+}
+
+/// Why the final report wasn't sent.
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Call(Error),
+    #[error("panic")]
+    Panicked,
 }
 
 impl FinalReporter {
@@ -68,8 +80,7 @@ impl FinalReporter {
         let send = || {
             let runtime = runtime::Builder::new_current_thread()
                 .enable_all()
-                .build()
-                .map_err(|error| error.to_string())?;
+                .build()?;
             let sent = runtime.block_on(async {
                 let replicas = self.replicas.with_new_connections();
                 let attempt = |channel| exchange(channel, requests.clone());
@@ -78,19 +89,19 @@ impl FinalReporter {
             });
             // To drop the runtime would wait for a lookup of a name that may still run.
             runtime.shutdown_background();
-            sent.map_err(|error| error.to_string())
+            sent.map_err(ReportError::Call)
         };
 
         // The report gets its own thread, because this one may belong to a runtime, and then cannot
         // start another.
         let sent = thread::scope(
             |scope| match thread::Builder::new().spawn_scoped(scope, send) {
-                Ok(thread) => thread.join().unwrap_or_else(|_| Err("panic".to_owned())),
-                Err(error) => Err(error.to_string()),
+                Ok(thread) => thread.join().unwrap_or(Err(ReportError::Panicked)),
+                Err(error) => Err(ReportError::Io(error)),
             },
         );
         if let Err(error) = sent {
-            tracing::debug!(error, "the last calls were not reported");
+            tracing::debug!(error = error.to_string(), "the last calls were not reported");
         }
     }
 }

@@ -43,26 +43,41 @@ struct CurrentChannel {
     channel: ReplicaChannel,
 }
 
+/// Why an endpoint is invalid. Each message reads on from the endpoint.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EndpointError {
+    #[error("has a scheme other than http")]
+    Scheme,
+    #[error("is not host:port")]
+    Authority(#[source] http::uri::InvalidUri),
+    #[error("has no port")]
+    MissingPort,
+    #[error("is not host:port")]
+    Uri(#[source] tonic::transport::Error),
+    #[error("cannot be given a user agent")]
+    UserAgent(#[source] tonic::transport::Error),
+}
+
 impl Replica {
-    /// Reads `host:port` or `http://host:port`. The error is the rule that the endpoint breaks.
+    /// Reads `host:port` or `http://host:port`.
     pub(super) fn parse(
         endpoint: &str,
         timeout: &Arc<ConnectTimeout>,
-    ) -> Result<Self, &'static str> {
+    ) -> Result<Self, EndpointError> {
         let without_scheme = endpoint.strip_prefix("http://").unwrap_or(endpoint);
         let authority = without_scheme.strip_suffix('/').unwrap_or(without_scheme);
         if authority.contains("://") {
-            return Err("has a scheme other than http");
+            return Err(EndpointError::Scheme);
         }
-        let authority: Authority = authority.parse().map_err(|_| "is not host:port")?;
+        let authority: Authority = authority.parse().map_err(EndpointError::Authority)?;
         if authority.port_u16().is_none() {
-            return Err("has no port");
+            return Err(EndpointError::MissingPort);
         }
 
         let settings = Endpoint::from_shared(format!("http://{authority}"))
-            .map_err(|_| "is not host:port")?
+            .map_err(EndpointError::Uri)?
             .user_agent(AGENT)
-            .map_err(|_| "cannot be given a user agent")?
+            .map_err(EndpointError::UserAgent)?
             .concurrency_limit(REQUESTS_MAX)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
