@@ -26,6 +26,7 @@ use prost::bytes::{Buf, Bytes};
 use thiserror::Error;
 
 use crate::encoding::snapshot::Snapshot;
+pub use crate::encoding::stored_service::Inconsistency;
 use crate::model::command::Command;
 use crate::model::name::ServiceName;
 use crate::model::state::cluster_version::SUPPORTED;
@@ -47,7 +48,7 @@ pub enum DecodeError {
         /// The service.
         name: ServiceName,
         /// The contradiction.
-        problem: String,
+        problem: Inconsistency,
     },
     /// A newer release wrote the bytes.
     #[error(

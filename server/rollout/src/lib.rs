@@ -37,6 +37,6 @@ pub use checkpoint::{cause_to_wire, is_for_current_step, monitors_service, store
 pub use controller::{Controller, Decision, TICK};
 pub use forecast::Forecast;
 pub use metrics::ScrapeTarget;
-pub use queries::{Queries, Query, QueryTarget, check_queries};
+pub use queries::{InvalidQuery, Queries, Query, QueryTarget, check_queries};
 pub use signals::options::{check_options, signal_rules};
 pub use step::{Step, interval, short_interval_warning};

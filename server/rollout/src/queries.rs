@@ -103,17 +103,29 @@ pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// An error from [`Query::new`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidQuery {
+    /// The window is out of range or has a fraction of a second.
+    #[error("its window must be 1 to {WINDOW_SECONDS_MAX} whole seconds")]
+    Window,
+    /// The template lacks a required placeholder.
+    #[error("its query must have {RELEASE} and {WINDOW}")]
+    MissingPlaceholder,
+    /// The template has an unknown placeholder.
+    #[error("its query can have only {SERVICE}, {RELEASE} and {WINDOW}")]
+    UnknownPlaceholder,
+}
+
 impl Query {
     /// Creates a query from PromQL with `{{release}}`, `{{window}}` and perhaps `{{service}}`.
     ///
     /// # Errors
     /// The rule that the text or the window breaks. A window has 1 to 120 whole seconds.
-    pub fn new(template: &str, window: Duration, must_not_fall: bool) -> Result<Query, String> {
+    pub fn new(template: &str, window: Duration, must_not_fall: bool) -> Result<Query, InvalidQuery> {
         let window_seconds = window.as_secs();
         if window.subsec_nanos() > 0 || !(1..=WINDOW_SECONDS_MAX).contains(&window_seconds) {
-            return Err(format!(
-                "its window must be 1 to {WINDOW_SECONDS_MAX} whole seconds"
-            ));
+            return Err(InvalidQuery::Window);
         }
 
         let query = Query {
@@ -122,11 +134,9 @@ impl Query {
             must_not_fall,
         };
         if !template.contains(RELEASE) || !template.contains(WINDOW) {
-            Err(format!("its query must have {RELEASE} and {WINDOW}"))
+            Err(InvalidQuery::MissingPlaceholder)
         } else if query.render("", "").contains("{{") {
-            Err(format!(
-                "its query can have only {SERVICE}, {RELEASE} and {WINDOW}"
-            ))
+            Err(InvalidQuery::UnknownPlaceholder)
         } else {
             Ok(query)
         }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use http::Uri;
 use serde::Deserialize;
 use trimtab_registry::name::GroupName;
-use trimtab_rollout::{Queries, Query};
+use trimtab_registry::rejection::Invalid;
+use trimtab_rollout::{InvalidQuery, Queries, Query};
 
 use crate::config::error::{ConfigError, invalid};
 
@@ -91,21 +92,32 @@ fn read(path: &Path) -> Result<Queries, ConfigError> {
 
     let queries = entries.into_iter().map(|(name, entry)| {
         let query =
-            parse(&name, &entry).map_err(|rule| invalid("a query of --queries", &name, rule))?;
+            parse(&name, &entry).map_err(|rule| invalid("a query of --queries", &name, rule.to_string()))?;
         Ok((name, query))
     });
     queries.collect()
 }
 
-fn parse(name: &str, entry: &Entry) -> Result<Query, String> {
+/// Why an entry in the `--queries` file is invalid.
+#[derive(Debug, thiserror::Error)]
+enum EntryError {
+    #[error("its name must be 1 to 63 of [A-Za-z0-9._-]")]
+    Name(#[source] Invalid),
+    #[error("its window must be a time such as \"30s\"")]
+    Window(#[source] humantime::DurationError),
+    #[error(transparent)]
+    Query(#[from] InvalidQuery),
+}
+
+fn parse(name: &str, entry: &Entry) -> Result<Query, EntryError> {
     // The rule for groups makes a name safe to print, and easy to write in a shell.
-    GroupName::parse(name).map_err(|_| "its name must be 1 to 63 of [A-Za-z0-9._-]")?;
+    GroupName::parse(name).map_err(EntryError::Name)?;
 
     let window = match &entry.window {
         Some(text) => humantime::parse_duration(text)
-            .map_err(|_| "its window must be a time such as \"30s\"")?,
+            .map_err(EntryError::Window)?,
         None => DEFAULT_WINDOW,
     };
     let must_not_fall = entry.must_not == Direction::Fall;
-    Query::new(&entry.query, window, must_not_fall)
+    Ok(Query::new(&entry.query, window, must_not_fall)?)
 }

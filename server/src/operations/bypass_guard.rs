@@ -8,7 +8,7 @@ use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::scrape::{INSTANCES_MAX, probes};
 use trimtab_load::table::Table;
 use trimtab_registry::instance::Instance;
-use trimtab_registry::name::GroupName;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::view::ServiceView;
 
 use crate::operations::Operations;
@@ -16,6 +16,27 @@ use crate::operations::scrape::Endpoint;
 
 /// The time between the two scrapes, and the limit of each. A client gives an attempt only 2.5 s.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
+
+/// A group whose own metrics show requests that probes don't explain.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "group {group} of service {service} has served {} calls in {SAMPLE_WINDOW:?}, by its own \
+     metrics: {}. Find the callers that ignore the weights, or keep old connections",
+    .requests.requests(),
+    probes::busiest(.requests)
+)]
+pub(super) struct StillServing { service: ServiceName, group: GroupName, requests: Table }
+
+/// Why an instance's requests can't be counted.
+#[derive(Debug, thiserror::Error)]
+enum SampleError {
+    #[error(transparent)]
+    Scrape(#[from] ScrapeError),
+    #[error("they have no known series of calls")]
+    NoSeries,
+    #[error("its counters have fallen")]
+    CounterReset,
+}
 
 impl Operations {
     /// Returns a warning if an endpoint cannot be read, or has served a few calls.
@@ -26,7 +47,7 @@ impl Operations {
         &self,
         view: &ServiceView,
         group: &GroupName,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, StillServing> {
         let registry = self.cluster.raft.registry();
         let service = &view.service;
         let newest = registry.rollouts().for_service(service).next();
@@ -69,12 +90,7 @@ impl Operations {
         }
 
         if probes::unexplained(&requests, seconds) > 0.0 {
-            return Err(format!(
-                "group {group} of service {service} has served {} calls in {SAMPLE_WINDOW:?}, by its own \
-                 metrics: {}. Find the callers that ignore the weights, or keep old connections",
-                requests.requests(),
-                probes::busiest(&requests),
-            ));
+            return Err(StillServing { service: service.clone(), group: group.clone(), requests });
         }
 
         if warning.is_none() && requests.requests() > 0 {
@@ -87,21 +103,20 @@ impl Operations {
     }
 
     /// The calls that an instance serves between two scrapes.
-    async fn sample_requests(&self, instance: &Instance) -> Result<Table, String> {
+    async fn sample_requests(&self, instance: &Instance) -> Result<Table, SampleError> {
         let scrape = async || {
             self.scraper
                 .scrape_on_demand(instance, &[], SAMPLE_WINDOW)
                 .await
-                .map_err(|error| error.to_string())
         };
 
         let started = Instant::now();
         let first = scrape().await?;
-        first.served.ok_or("they have no known series of calls")?;
+        first.served.ok_or(SampleError::NoSeries)?;
 
         sleep_until(started + SAMPLE_WINDOW).await;
         let second = scrape().await?;
-        let growth = second.since(&first).ok_or("its counters have fallen")?;
+        let growth = second.since(&first).ok_or(SampleError::CounterReset)?;
         Ok(growth.requests)
     }
 }

@@ -464,7 +464,7 @@ impl Operations {
             })?;
 
         let bypass = self.check_bypass(&view, &teardown.group).await;
-        warnings.extend(bypass.map_err(|reason| forceable_rejection(Reason::NotReady, reason))?);
+        warnings.extend(bypass.map_err(|error| forceable_rejection(Reason::NotReady, error.to_string()))?);
         Ok(warnings)
     }
 }

@@ -13,7 +13,7 @@ use trimtab_registry::printable::is_printable;
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::QueryTarget;
 
-use crate::net::http_client::{error_chain, send};
+use crate::net::http_client::{SendError, error_chain, send};
 
 /// The time limit of both queries of a window, with the wait for their turn.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,6 +26,28 @@ const ERROR_LENGTH_MAX: usize = 200;
 
 /// The most requests at once. Each takes one of the files that the replica keeps for itself.
 const REQUESTS_MAX: usize = 4;
+
+/// Why a query failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum QueryError {
+    #[error("Prometheus has not answered within {TIMEOUT:?}")]
+    Timeout,
+    #[error("{}", error_chain(.0))]
+    Request(#[from] http::Error),
+    #[error("{}", error_chain(.0))]
+    Send(#[from] SendError),
+    #[error("its answer cannot be read, or has over {RESPONSE_BYTES_MAX} bytes: {0}")]
+    Body(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// Prometheus's own message, sanitized and truncated.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("it must return one value. Put sum() around it")]
+    MultipleValues,
+    #[error("the answer with the status {status} is not one of Prometheus's API")]
+    UnexpectedResponse { status: StatusCode },
+    #[error("its value must be a number of at least 0")]
+    InvalidValue,
+}
 
 #[derive(Debug)]
 pub(super) struct Prometheus {
@@ -43,7 +65,7 @@ impl Prometheus {
     pub(super) async fn query_groups(
         &self,
         target: &QueryTarget,
-    ) -> Result<[Option<f64>; 2], String> {
+    ) -> Result<[Option<f64>; 2], QueryError> {
         let [(_, canary), (_, control)] = &target.requests;
         let both = async {
             let at = target.at;
@@ -53,12 +75,11 @@ impl Prometheus {
             ])
         };
 
-        let late = |_| Err(format!("Prometheus has not answered within {TIMEOUT:?}"));
-        timeout(TIMEOUT, both).await.unwrap_or_else(late)
+        timeout(TIMEOUT, both).await.unwrap_or(Err(QueryError::Timeout))
     }
 
     /// The value of one query at a time. The caller sets the time limit.
-    pub(super) async fn query(&self, promql: &str, at: Timestamp) -> Result<Option<f64>, String> {
+    pub(super) async fn query(&self, promql: &str, at: Timestamp) -> Result<Option<f64>, QueryError> {
         let _permit = self.requests.acquire().await;
 
         let form = format!(
@@ -72,28 +93,24 @@ impl Prometheus {
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .header(USER_AGENT, "trimtab");
 
-        let (head, body) = send(request.body(form).map_err(error_chain)?)
+        let (head, body) = send(request.body(form)?)
             .await?
             .into_parts();
 
         let body = Limited::new(body, RESPONSE_BYTES_MAX)
             .collect()
             .await
-            .map_err(|error| {
-                format!(
-                    "its answer cannot be read, or has over {RESPONSE_BYTES_MAX} bytes: {error}"
-                )
-            })?;
+            .map_err(QueryError::Body)?;
         parse_value(head.status, &body.to_bytes())
     }
 }
 
 /// Reads the single value of an answer of Prometheus.
-fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
+fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, QueryError> {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     if let Some(error) = response["error"].as_str() {
         let printable = error.chars().filter(|character| is_printable(*character));
-        return Err(printable.take(ERROR_LENGTH_MAX).collect());
+        return Err(QueryError::Rejected(printable.take(ERROR_LENGTH_MAX).collect()));
     }
 
     let result = &response["data"]["result"];
@@ -102,11 +119,9 @@ fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
         (Some("scalar"), _) => result,
         (Some("vector"), []) => return Ok(None),
         (Some("vector"), [only]) => &only["value"],
-        (Some(_), _) => return Err("it must return one value. Put sum() around it".to_owned()),
+        (Some(_), _) => return Err(QueryError::MultipleValues),
         (None, _) => {
-            return Err(format!(
-                "the answer with the status {status} is not one of Prometheus's API"
-            ));
+            return Err(QueryError::UnexpectedResponse { status });
         }
     };
 
@@ -114,7 +129,7 @@ fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, String> {
         // A window without calls gives 0 / 0, or rarely another number divided by 0.
         Some(value) if !value.is_finite() => Ok(None),
         Some(value @ 0.0..) => Ok(Some(value)),
-        _ => Err("its value must be a number of at least 0".to_owned()),
+        _ => Err(QueryError::InvalidValue),
     }
 }
 

@@ -143,15 +143,43 @@ impl StoredInstance {
     }
 }
 
-impl TryFrom<StoredService> for Service {
-    type Error = String;
+/// A contradiction between the fields of a stored service.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages document the variants")]
+pub enum Inconsistency {
+    #[error("group {name} is in it twice")]
+    DuplicateGroup { name: GroupName },
+    #[error("instance {id} is in it twice")]
+    DuplicateInstance { id: InstanceId },
+    #[error("instance {id} has no attributes")]
+    MissingAttributes { id: InstanceId },
+    #[error("instance {id} has no group {group}")]
+    MissingGroup { id: InstanceId, group: GroupName },
+    #[error("group {name} has {found} instances, not {claimed}")]
+    InstanceCount { name: GroupName, found: u32, claimed: u32 },
+    #[error("the order of buckets of a route differs from its groups")]
+    BucketOrder,
+    #[error("group {name} has a rule and cannot take its calls")]
+    UnusableRuleGroup { name: GroupName },
+    #[error("group {name} has weight and cannot carry it")]
+    UnusableWeightedGroup { name: GroupName },
+    #[error("there is no group {name} for its weight")]
+    MissingWeightedGroup { name: GroupName },
+    #[error("it has {count} {description}, more than {max}")]
+    OverLimit { description: &'static str, count: usize, max: usize },
+    #[error("its route has no history")]
+    MissingHistory,
+}
 
-    fn try_from(stored: StoredService) -> Result<Self, String> {
+impl TryFrom<StoredService> for Service {
+    type Error = Inconsistency;
+
+    fn try_from(stored: StoredService) -> Result<Self, Inconsistency> {
         let mut service = Self::new(stored.name, stored.requests_since);
         for group in stored.groups {
             let name = group.name.clone();
             if service.groups.insert(name.clone(), group).is_some() {
-                return Err(format!("group {name} is in it twice"));
+                return Err(Inconsistency::DuplicateGroup { name });
             }
         }
 
@@ -160,14 +188,14 @@ impl TryFrom<StoredService> for Service {
             let attributes = stored
                 .attributes
                 .get(instance.attributes as usize)
-                .ok_or_else(|| format!("instance {id} has no attributes"))?;
+                .ok_or_else(|| Inconsistency::MissingAttributes { id: id.clone() })?;
             if !service.groups.contains_key(&attributes.group) {
-                return Err(format!("instance {id} has no group {}", attributes.group));
+                return Err(Inconsistency::MissingGroup { id, group: attributes.group.clone() });
             }
 
             let instance = instance.restore(Arc::clone(attributes));
             if service.instances.insert(Arc::new(instance)).is_some() {
-                return Err(format!("instance {id} is in it twice"));
+                return Err(Inconsistency::DuplicateInstance { id });
             }
         }
 
@@ -193,25 +221,25 @@ impl TryFrom<StoredService> for Service {
     }
 }
 
-fn check_groups(service: &Service) -> Result<(), String> {
+fn check_groups(service: &Service) -> Result<(), Inconsistency> {
     let tallies = service.tally();
     for group in service.groups.values() {
         let found = tallies.get(&group.name).map_or(0, |tally| tally.instances);
         if found != group.instances {
-            let name = &group.name;
+            let name = group.name.clone();
             let claimed = group.instances;
-            return Err(format!("group {name} has {found} instances, not {claimed}"));
+            return Err(Inconsistency::InstanceCount { name , found , claimed });
         }
     }
 
     if !routes(service).all(|route| route.has_valid_bucket_order()) {
-        return Err("the order of buckets of a route differs from its groups".to_owned());
+        return Err(Inconsistency::BucketOrder);
     }
 
     for name in service.route.iter().flat_map(|route| route.rules.groups()) {
         let group = service.groups.get(name);
         if group.is_none_or(|group| group.retiring || group.rolled_back_by.is_some()) {
-            return Err(format!("group {name} has a rule and cannot take its calls"));
+            return Err(Inconsistency::UnusableRuleGroup { name: name.clone() });
         }
     }
 
@@ -219,14 +247,14 @@ fn check_groups(service: &Service) -> Result<(), String> {
     for (name, _) in weights {
         match service.groups.get(name) {
             Some(group) if group.can_be_restored() => {}
-            Some(_) => return Err(format!("group {name} has weight and cannot carry it")),
-            None => return Err(format!("there is no group {name} for its weight")),
+            Some(_) => return Err(Inconsistency::UnusableWeightedGroup { name: name.clone() }),
+            None => return Err(Inconsistency::MissingWeightedGroup { name: name.clone() }),
         }
     }
     Ok(())
 }
 
-fn check_limits(service: &Service) -> Result<(), String> {
+fn check_limits(service: &Service) -> Result<(), Inconsistency> {
     let limits = [
         ("groups", service.groups.len(), GROUPS_MAX),
         (
@@ -243,12 +271,12 @@ fn check_limits(service: &Service) -> Result<(), String> {
     ];
     for (description, count, max) in limits {
         if count > max {
-            return Err(format!("it has {count} {description}, more than {max}"));
+            return Err(Inconsistency::OverLimit { description , count , max });
         }
     }
 
     if service.route.is_some() && service.history.is_empty() {
-        return Err("its route has no history".to_owned());
+        return Err(Inconsistency::MissingHistory);
     }
     Ok(())
 }

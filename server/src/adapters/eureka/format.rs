@@ -135,17 +135,30 @@ impl Element {
     }
 }
 
+/// Why an XML document can't be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum XmlError {
+    #[error(transparent)]
+    Syntax(#[from] quick_xml::Error),
+    #[error(transparent)]
+    Escape(#[from] quick_xml::escape::EscapeError),
+    #[error("it has more than {DEPTH_MAX} levels")]
+    TooDeep,
+    #[error("an element is not closed")]
+    Unclosed,
+}
+
 /// Reads an XML document as its JSON. Empty elements are left out.
-pub(super) fn xml_to_json(document: &str) -> Result<Value, String> {
+pub(super) fn xml_to_json(document: &str) -> Result<Value, XmlError> {
     let mut reader = Reader::from_str(document);
     reader.config_mut().expand_empty_elements = true;
 
     let mut current = Element::default();
     let mut outer = Vec::new();
     loop {
-        match reader.read_event().map_err(|error| error.to_string())? {
+        match reader.read_event()? {
             Event::Start(_) if outer.len() >= DEPTH_MAX => {
-                return Err(format!("it has more than {DEPTH_MAX} levels"));
+                return Err(XmlError::TooDeep);
             }
             Event::Start(start) => {
                 let attributes = start.attributes().flatten().map(|attribute| {
@@ -163,7 +176,7 @@ pub(super) fn xml_to_json(document: &str) -> Result<Value, String> {
             Event::CData(text) => current.text.push_str(&text),
             Event::GeneralRef(name) => {
                 let reference = format!("&{};", &*name);
-                current.text += &unescape(&reference).map_err(|error| error.to_string())?;
+                current.text += &unescape(&reference)?;
             }
             Event::End(end) => {
                 let parent = outer.pop().unwrap_or_default();
@@ -173,7 +186,7 @@ pub(super) fn xml_to_json(document: &str) -> Result<Value, String> {
                 }
             }
             Event::Eof if outer.is_empty() => return Ok(Value::Object(current.fields)),
-            Event::Eof => return Err("an element is not closed".to_owned()),
+            Event::Eof => return Err(XmlError::Unclosed),
             _ => {}
         }
     }

@@ -8,7 +8,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use super::format::xml_to_json;
+use super::format::{XmlError, xml_to_json};
 
 /// The body of a registration.
 #[derive(Debug, Deserialize, Serialize)]
@@ -98,27 +98,36 @@ pub(super) struct LeaseInfo {
     pub(super) duration_in_secs: u32,
 }
 
+/// A registration body that doesn't describe an instance.
+#[derive(Debug, thiserror::Error)]
+#[error("the body must be an instance in Eureka's JSON or XML: {0}")]
+pub struct InvalidBody(#[from] BodyError);
+
+/// The parsing step that failed.
+#[derive(Debug, thiserror::Error)]
+enum BodyError {
+    #[error(transparent)]
+    Xml(XmlError),
+    #[error(transparent)]
+    Json(serde_json::Error),
+    #[error(transparent)]
+    Field(serde_path_to_error::Error<serde_json::Error>),
+}
+
 impl InstanceInfo {
     /// Reads the body of a registration.
     ///
     /// # Errors
-    /// A sentence that names the wrong field.
-    pub fn parse(body: &[u8]) -> Result<InstanceInfo, String> {
+    /// The body is malformed, or a field is invalid.
+    pub fn parse(body: &[u8]) -> Result<InstanceInfo, InvalidBody> {
         let document = if body.trim_ascii_start().starts_with(b"<") {
-            xml_to_json(&String::from_utf8_lossy(body))
+            xml_to_json(&String::from_utf8_lossy(body)).map_err(BodyError::Xml)?
         } else {
-            serde_json::from_slice(body).map_err(|error| error.to_string())
+            serde_json::from_slice(body).map_err(BodyError::Json)?
         };
 
-        let envelope = document.and_then(|document| {
-            serde_path_to_error::deserialize(document).map_err(|error| error.to_string())
-        });
-        match envelope {
-            Ok(Envelope { instance }) => Ok(instance),
-            Err(error) => Err(format!(
-                "the body must be an instance in Eureka's JSON or XML: {error}"
-            )),
-        }
+        let Envelope { instance } = serde_path_to_error::deserialize(document).map_err(BodyError::Field)?;
+Ok(instance)
     }
 
     /// Older clients send no id. Eureka then uses the host.

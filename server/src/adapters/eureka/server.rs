@@ -278,7 +278,7 @@ async fn register(
     Path(app): Path<String>,
     body: Bytes,
 ) -> Result<StatusCode, HttpError> {
-    let info = InstanceInfo::parse(&body).map_err(HttpError::invalid)?;
+    let info = InstanceInfo::parse(&body).map_err(|error| HttpError::invalid(error.to_string()))?;
     if !info.app.eq_ignore_ascii_case(&app) {
         return Err(HttpError::invalid(
             "the path and the field app must name the same application",

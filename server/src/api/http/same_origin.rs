@@ -8,12 +8,23 @@ use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
 use http::{HeaderValue, Request};
 
+/// A request that may come from another site.
+#[derive(Debug, thiserror::Error)]
+pub enum CrossOrigin {
+    /// The `Host` header isn't an accepted name.
+    #[error("the host {0:?} is not accepted; use an IP address")]
+    Host(HeaderValue),
+    /// The `Origin` header doesn't match the host.
+    #[error("requests from pages of {0:?} are refused")]
+    Origin(HeaderValue),
+}
+
 /// Refuses a host name that another site could resolve to this address (DNS rebinding). IP
 /// addresses and `localhost` are always accepted.
 ///
 /// # Errors
 /// The reason, for the client.
-pub fn check_host<B>(request: &Request<B>, accepted: &[String]) -> Result<(), String> {
+pub fn check_host<B>(request: &Request<B>, accepted: &[String]) -> Result<(), CrossOrigin> {
     // Browsers always send it.
     let Some(header) = request.headers().get(HOST) else {
         return Ok(());
@@ -26,16 +37,14 @@ pub fn check_host<B>(request: &Request<B>, accepted: &[String]) -> Result<(), St
     if is_address || names.any(|name| name.eq_ignore_ascii_case(host)) {
         return Ok(());
     }
-    Err(format!(
-        "the host {header:?} is not accepted; use an IP address"
-    ))
+    Err(CrossOrigin::Host(header.clone()))
 }
 
 /// Refuses a request that a page of another origin has sent.
 ///
 /// # Errors
 /// The reason, for the client.
-pub fn check_origin<B>(request: &Request<B>) -> Result<(), String> {
+pub fn check_origin<B>(request: &Request<B>) -> Result<(), CrossOrigin> {
     let Some(origin) = request.headers().get(ORIGIN) else {
         return Ok(());
     };
@@ -54,6 +63,6 @@ pub fn check_origin<B>(request: &Request<B>) -> Result<(), String> {
     let origin_host = |scheme: &str| origin.as_bytes().strip_prefix(scheme.as_bytes());
     match origin_host("http://").or(origin_host("https://")) {
         Some(origin) if Some(origin) == host => Ok(()),
-        _ => Err(format!("requests from pages of {origin:?} are refused")),
+        _ => Err(CrossOrigin::Origin(origin.clone())),
     }
 }

@@ -218,7 +218,7 @@ impl Sender {
         let response = timeout(TIMEOUT, http_client::send(request))
             .await
             .map_err(request_error)?
-            .map_err(WebhookError::Request)?;
+            .map_err(request_error)?;
 
         match response.status() {
             status if status.is_success() => Ok(()),

@@ -9,7 +9,7 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
 use super::error::BackupError;
-use crate::raft::entry::{State, decode_state, entry_command};
+use crate::raft::entry::{EntryError, State, decode_state, entry_command};
 use crate::raft::message::check_entries;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::StorageError;
@@ -90,7 +90,7 @@ impl StoppedReplica {
         let mut state =
             decode_state(&saved.snapshot.data).map_err(|error| unusable(error.to_string()))?;
         let snapshot = state.registry.applied();
-        apply_log(&mut state.registry, saved.entries).map_err(unusable)?;
+        apply_log(&mut state.registry, saved.entries).map_err(|error| unusable(error.to_string()))?;
 
         Ok(Self {
             identity,
@@ -129,9 +129,13 @@ impl StoppedReplica {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("log entry {index} cannot be applied: {source}")]
+struct ApplyError { index: u64, source: EntryError }
+
 /// Applies the log entries that the registry does not have. Returns an error for an entry that
 /// cannot be applied.
-fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), String> {
+fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), ApplyError> {
     for entry in entries {
         let at = Position {
             index: entry.index,
@@ -143,7 +147,7 @@ fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), String>
 
         // Changes of members are skipped, because a new cluster does not use the old members.
         let command = entry_command(&entry)
-            .map_err(|error| format!("log entry {} cannot be applied: {error}", at.index))?;
+            .map_err(|source| ApplyError { index: at.index, source })?;
         let Some(command) = command else {
             registry.skip(at);
             continue;

@@ -38,7 +38,9 @@ pub enum FormatError {
     #[error("it has format version {found}, this version of trimtab reads {VERSION}")]
     Version { found: u32 },
     #[error("its header is invalid: {0}")]
-    Header(String),
+    Header(prost::DecodeError),
+#[error("its header is invalid: it claims {0} bytes")]
+HeaderLength(usize),
 }
 
 /// Encodes a file as chunks of at most [`CHUNK_BYTES`], without copying the state.
@@ -87,11 +89,10 @@ pub fn decode(file: &Bytes) -> Result<(SnapshotFileHeader, Bytes), FormatError> 
 
     let header_length = content.try_get_u32_le().map_err(damaged)? as usize;
     if header_length > content.len() {
-        let reason = format!("it claims {header_length} bytes");
-        return Err(FormatError::Header(reason));
+        return Err(FormatError::HeaderLength(header_length));
     }
     let header = SnapshotFileHeader::decode(content.split_to(header_length))
-        .map_err(|error| FormatError::Header(error.to_string()))?;
+        .map_err(FormatError::Header)?;
     Ok((header, content))
 }
 

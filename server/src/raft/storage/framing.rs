@@ -90,13 +90,26 @@ pub(super) fn next_header(segment: u64, bytes: &[u8], offset: usize) -> Option<u
     later.find(|at| Header::read(segment, *at, &bytes[*at..]).is_some())
 }
 
+/// Damage that a torn write can't explain.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DamagedRecord {
+    #[error("the checksum of a record's header does not match")]
+    HeaderChecksum,
+    #[error("a record is missing, and others follow")]
+    Missing,
+    #[error("a record is cut short")]
+    Truncated,
+    #[error("the checksum of a record does not match")]
+    Checksum,
+}
+
 /// Reads the payload at `offset` in a segment, and the offset of the next record. `None` at the end
 /// of the log: nothing follows, or a torn record.
 pub(super) fn read(
     segment: u64,
     bytes: &Bytes,
     offset: usize,
-) -> Result<Option<(Bytes, usize)>, &'static str> {
+) -> Result<Option<(Bytes, usize)>, DamagedRecord> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = Header::read(segment, offset, rest) else {
         // Without a valid header, the log ends here only if the sector was never written and no
@@ -104,10 +117,10 @@ pub(super) fn read(
         // sector.
         let first_sector = rest.get(..SECTOR_BYTES).unwrap_or(rest);
         if !is_unused(first_sector) {
-            return Err("the checksum of a record's header does not match");
+            return Err(DamagedRecord::HeaderChecksum);
         }
         if next_header(segment, bytes, offset).is_some() {
-            return Err("a record is missing, and others follow");
+            return Err(DamagedRecord::Missing);
         }
         return Ok(None);
     };
@@ -115,7 +128,7 @@ pub(super) fn read(
     let payload = offset + HEADER_BYTES..offset + HEADER_BYTES + header.payload_bytes as usize;
     let end = payload.end.next_multiple_of(SECTOR_BYTES);
     let Some(record) = bytes.get(offset..end) else {
-        return Err("a record is cut short");
+        return Err(DamagedRecord::Truncated);
     };
     if crc32fast::hash(&record[HEADER_BYTES..]) == header.checksum {
         return Ok(Some((bytes.slice(payload), end)));
@@ -127,7 +140,7 @@ pub(super) fn read(
     if is_torn {
         Ok(None)
     } else {
-        Err("the checksum of a record does not match")
+        Err(DamagedRecord::Checksum)
     }
 }
 
@@ -151,7 +164,7 @@ mod tests {
         (bytes, offsets)
     }
 
-    fn read_all(bytes: Vec<u8>) -> Result<Vec<Vec<u8>>, &'static str> {
+    fn read_all(bytes: Vec<u8>) -> Result<Vec<Vec<u8>>, DamagedRecord> {
         let (bytes, mut offset, mut found) = (Bytes::from(bytes), 0, Vec::new());
         while let Some((payload, next)) = read(SEGMENT, &bytes, offset)? {
             found.push(payload.to_vec());

@@ -149,6 +149,15 @@ pub(super) struct Tail {
     pub(super) end: usize,
 }
 
+/// Records that don't continue the log before them.
+#[derive(Debug, thiserror::Error)]
+enum LogGap {
+    #[error("it continues after entry {} of term {}, and the log before it ends at entry {} of term {}", .after.index, .after.term, .log_end.index, .log_end.term)]
+    Segment { after: LogPosition, log_end: LogPosition },
+    #[error("entry {first} follows entry {end}")]
+    Batch { first: u64, end: u64 },
+}
+
 impl Log {
     /// Reads the newest segment, and those before it that have entries after the log's base.
     pub(super) fn read(path: &Path, files: &dyn Files) -> Result<Option<Self>, StorageError> {
@@ -205,13 +214,10 @@ impl Log {
         number: u64,
         head: &SegmentHeader,
         batches: Vec<Batch>,
-    ) -> Result<(), String> {
+    ) -> Result<(), LogGap> {
         let log_end = self.head.log_end;
         if head.log_end != log_end {
-            return Err(format!(
-                "it continues after entry {} of term {}, and the log before it ends at entry {} of term {}",
-                head.log_end.index, head.log_end.term, log_end.index, log_end.term
-            ));
+            return Err(LogGap::Segment { after: head.log_end, log_end });
         }
 
         self.segments.push(Segment {
@@ -227,7 +233,7 @@ impl Log {
             };
             if first.index > self.head.log_end.index + 1 {
                 let end = self.head.log_end.index;
-                return Err(format!("entry {} follows entry {end}", first.index));
+                return Err(LogGap::Batch { first: first.index, end });
             }
 
             self.head.log_end = LogPosition {

@@ -98,7 +98,7 @@ fn invalid_header_with_valid_checksum_is_refused() {
     assert!(matches!(garbled, FormatError::Header(_)), "{garbled}");
 
     let huge = sealed(b"TRIMSNAP\x01\0\0\0\xff\xff\xff\xff".to_vec());
-    assert!(matches!(decode(&huge), Err(FormatError::Header(_))));
+    assert!(matches!(decode(&huge), Err(FormatError::HeaderLength(_))));
 }
 
 proptest! {
