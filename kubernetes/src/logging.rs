@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use clap::ValueEnum;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
@@ -21,8 +21,13 @@ pub(crate) enum LogFormat {
     Json,
 }
 
+/// An invalid value of `TRIMTAB_LOG`.
+#[derive(Debug, thiserror::Error)]
+#[error("TRIMTAB_LOG is {directives:?}: {source}")]
+pub(crate) struct InvalidFilter { directives: String, source: ParseError }
+
 /// Starts to write the log lines that TRIMTAB_LOG selects.
-pub(crate) fn start(format: LogFormat) -> Result<(), String> {
+pub(crate) fn start(format: LogFormat) -> Result<(), InvalidFilter> {
     let from_env = std::env::var("TRIMTAB_LOG").unwrap_or_default();
     let directives = if from_env.is_empty() {
         DEFAULT_DIRECTIVES
@@ -31,7 +36,7 @@ pub(crate) fn start(format: LogFormat) -> Result<(), String> {
     };
     let filter = format!("{LIBRARY_DIRECTIVES},{directives}")
         .parse::<Targets>()
-        .map_err(|error| format!("TRIMTAB_LOG is {directives:?}: {error}"))?;
+        .map_err(|source| InvalidFilter { directives: directives.to_owned(), source })?;
 
     let use_color = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let layer = fmt::layer().with_writer(io::stderr).with_ansi(use_color);

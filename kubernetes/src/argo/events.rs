@@ -7,6 +7,7 @@ use trimtab_proto::v1::{GroupState, RolloutCause, RolloutState};
 
 use crate::apiserver::events::Event;
 use crate::argo::action::Action;
+use crate::argo::object::PlanError;
 use crate::argo::releases::Releases;
 use crate::argo::service_state::{ServiceState, is_live};
 
@@ -122,7 +123,7 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
     Some(event)
 }
 
-pub(super) fn invalid_plan(error: &str) -> Event {
+pub(super) fn invalid_plan(error: &PlanError) -> Event {
     let message = format!(
         "The annotation trimtab/rollout is invalid: {error}. It takes the plan flags of `trimtab \
          rollout start`. No rollout starts until it is valid"

@@ -15,6 +15,15 @@ use crate::argo::object::ArgoRollout;
 use crate::argo::releases::Releases;
 use crate::argo::service_state::ServiceState;
 
+/// Why an action failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ExecuteError {
+    #[error(transparent)]
+    Registry(#[from] Error),
+    #[error("{}", describe(.0))]
+    Apiserver(#[from] kube::Error),
+}
+
 impl Controller {
     /// Carries out an action. Returns `false` if the Rollout or the service has changed since it
     /// was read. Nothing is done then, because the action may no longer be the right one.
@@ -24,7 +33,7 @@ impl Controller {
         releases: &Releases,
         state: &ServiceState,
         action: &Action,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ExecuteError> {
         if !self.is_up_to_date(argo, releases).await? {
             return Ok(false);
         }
@@ -58,18 +67,17 @@ impl Controller {
         match result {
             Ok(()) => Ok(true),
             Err(Error::Conflict(_)) => Ok(false),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Whether the apiserver still has this version of the Rollout. A watch that has failed keeps
     /// its last objects, so `argo` can be out of date.
-    async fn is_up_to_date(&self, argo: &ArgoRollout, releases: &Releases) -> Result<bool, String> {
+    async fn is_up_to_date(&self, argo: &ArgoRollout, releases: &Releases) -> Result<bool, ExecuteError> {
         let current = self
             .api(&releases.origin.namespace)
             .get_opt(&argo.name_any())
-            .await
-            .map_err(|error| describe(&error))?;
+            .await?;
         Ok(current.and_then(|current| current.resource_version()) == argo.resource_version())
     }
 
@@ -153,7 +161,7 @@ impl Controller {
     /// Changes the status of the Rollout, as Argo's own command line does. The patch names the
     /// version that was read, so the apiserver refuses it if the Rollout has changed. The result
     /// is `false` then.
-    async fn patch(&self, argo: &ArgoRollout, status: Value) -> Result<bool, String> {
+    async fn patch(&self, argo: &ArgoRollout, status: Value) -> Result<bool, ExecuteError> {
         let patch =
             json!({ "metadata": { "resourceVersion": argo.resource_version() }, "status": status });
         let api = self.api(&argo.namespace().unwrap_or_default());
@@ -167,7 +175,7 @@ impl Controller {
         {
             Ok(_) => Ok(true),
             Err(kube::Error::Api(status)) if status.is_conflict() => Ok(false),
-            Err(error) => Err(describe(&error)),
+            Err(error) => Err(error.into()),
         }
     }
 }

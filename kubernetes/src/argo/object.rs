@@ -81,17 +81,9 @@ impl Spec {
     }
 
     /// The plan of the annotation, or what is wrong with it.
-    pub(super) fn plan(&self, annotation: &str) -> Result<Plan, String> {
-        let args = shlex::split(annotation).ok_or("a quote is not closed")?;
-        let flags = Flags::try_parse_from(args).map_err(|error| {
-            let text = error.to_string();
-            let first_line = text
-                .trim_start_matches("error: ")
-                .chars()
-                .take_while(|c| *c != '\n');
-            // An annotation can have 256 KiB.
-            first_line.take(256).collect::<String>()
-        })?;
+    pub(super) fn plan(&self, annotation: &str) -> Result<Plan, PlanError> {
+        let args = shlex::split(annotation).ok_or(PlanError::UnclosedQuote)?;
+        let flags = Flags::try_parse_from(args)?;
 
         let mut plan = flags.plan.plan();
         plan.teardown_after.get_or_insert(TEARDOWN_AFTER);
@@ -99,6 +91,22 @@ impl Spec {
         plan.allow_bypass |= self.strategy["canary"]["stableService"].is_string();
         Ok(plan)
     }
+}
+
+/// Why the annotation isn't a valid plan.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PlanError {
+    #[error("a quote is not closed")]
+    UnclosedQuote,
+    #[error("{}", summary(.0))]
+    Flags(#[from] clap::Error),
+}
+
+/// The first line of clap's error, truncated because it may quote a 256 KiB annotation.
+fn summary(error: &clap::Error) -> String {
+let text = error.to_string();
+let message = text.trim_start_matches("error: ").chars();
+message.take_while(|c| *c != '\n').take(256).collect()
 }
 
 /// The settings with which a release can get calls without a verdict.

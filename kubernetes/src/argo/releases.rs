@@ -8,7 +8,7 @@ use trimtab_proto::pod_metadata::TEMPLATE_KEY;
 use trimtab_proto::v1::{Instance, InstanceOrigin, InstanceStatus};
 
 use crate::apiserver::events::Event;
-use crate::argo::object::{ANNOTATION, ArgoRollout};
+use crate::argo::object::{ANNOTATION, ArgoRollout, PlanError};
 use crate::inventory::Snapshot;
 
 /// What Kubernetes knows about one Rollout.
@@ -29,7 +29,7 @@ pub(super) struct Releases {
     pub(super) is_finishing: bool,
     /// Names the pause in which Argo waits for a verdict. It becomes the reason of the rollout.
     pub(super) pause: Option<String>,
-    pub(super) plan: Result<Plan, String>,
+    pub(super) plan: Result<Plan, PlanError>,
 }
 
 /// The Pods of one template.
