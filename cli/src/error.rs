@@ -161,6 +161,10 @@ impl CliError {
         }
     }
 
+    pub(crate) fn invalid_argument(error: impl ToString) -> Self {
+        Self::new(ErrorReason::InvalidArgument, error.to_string())
+    }
+
     /// Adds a hint about what to do.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hints.push(hint.into());

@@ -52,12 +52,27 @@ const ID_BYTES_MAX: usize = 253;
 const CAPACITY: RangeInclusive<u32> = 1..=10_000;
 const TTL: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(600);
 
+/// A flag value that the registry would reject.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidFlag {
+    #[error("{flag} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
+         starting and ending with a letter or digit, and not trimtab")]
+    Service { flag: &'static str, name: String },
+    #[error("{flag} {value:?} must be 1 to {bytes_max} of [A-Za-z0-9._-], \
+         starting and ending with a letter or digit")]
+    Name { flag: &'static str, value: String, bytes_max: usize },
+    #[error("--capacity {capacity} must be 1 to 10000")]
+    Capacity { capacity: u32 },
+    #[error("--ttl {} must be 3s to 10m", humantime::format_duration(*.ttl))]
+    Ttl { ttl: Duration },
+}
+
 impl RegistrationArgs {
     /// Checks the names and limits. The registry checks them again later.
     ///
     /// # Errors
     /// The message has the flag, its value and the rule.
-    pub(crate) fn check(&self, service: &str, group: &str) -> Result<(), String> {
+    pub(crate) fn check(&self, service: &str, group: &str) -> Result<(), InvalidFlag> {
         check_service("--service", service)?;
         check_name("--group", group, NAME_BYTES_MAX)?;
 
@@ -73,13 +88,10 @@ impl RegistrationArgs {
             .capacity
             .filter(|capacity| !CAPACITY.contains(capacity))
         {
-            return Err(format!("--capacity {capacity} must be 1 to 10000"));
+            return Err(InvalidFlag::Capacity { capacity });
         }
         if let Some(ttl) = self.ttl.filter(|ttl| !TTL.contains(ttl)) {
-            return Err(format!(
-                "--ttl {} must be 3s to 10m",
-                humantime::format_duration(ttl)
-            ));
+            return Err(InvalidFlag::Ttl { ttl });
         }
         Ok(())
     }
@@ -114,25 +126,19 @@ impl RegistrationArgs {
 }
 
 /// Checks that a service can have this name. `flag` names it in the error.
-pub(crate) fn check_service(flag: &str, name: &str) -> Result<(), String> {
+pub(crate) fn check_service(flag: &'static str, name: &str) -> Result<(), InvalidFlag> {
     let is_plain = !name.contains(|c: char| c == '.' || c.is_ascii_uppercase());
     if is_name(name, NAME_BYTES_MAX) && is_plain && name != "trimtab" {
         return Ok(());
     }
-    Err(format!(
-        "{flag} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
-         starting and ending with a letter or digit, and not trimtab"
-    ))
+    Err(InvalidFlag::Service { flag, name: name.to_owned() })
 }
 
-fn check_name(flag: &str, value: &str, bytes_max: usize) -> Result<(), String> {
+fn check_name(flag: &'static str, value: &str, bytes_max: usize) -> Result<(), InvalidFlag> {
     if is_name(value, bytes_max) {
         return Ok(());
     }
-    Err(format!(
-        "{flag} {value:?} must be 1 to {bytes_max} of [A-Za-z0-9._-], \
-         starting and ending with a letter or digit"
-    ))
+    Err(InvalidFlag::Name { flag, value: value.to_owned(), bytes_max })
 }
 
 fn is_name(value: &str, bytes_max: usize) -> bool {

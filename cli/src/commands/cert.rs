@@ -110,7 +110,7 @@ struct ShowArgs {
     directory: Option<PathBuf>,
 }
 
-fn parse_role(text: &str) -> Result<Role, String> {
+fn parse_role(text: &str) -> Result<Role, tower::BoxError> {
     if let Some(service) = text.strip_prefix("service/") {
         check_service("service", service)?;
     }
@@ -118,7 +118,7 @@ fn parse_role(text: &str) -> Result<Role, String> {
         let mut services = services.split('/');
         services.try_for_each(|service| check_service("service", service))?;
     }
-    Role::parse(text).map_err(|error| error.to_string())
+    Ok(Role::parse(text)?)
 }
 
 fn parse_host(text: &str) -> Result<String, &'static str> {

@@ -294,8 +294,8 @@ fn number_or(text: &str, keyword: &str) -> Result<Option<NonZeroU32>, String> {
 }
 
 impl FromStr for SlowStart {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = trimtab_admin::args::ParseDurationError;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "off" => Ok(Self(Duration::ZERO)),
             text => args::duration(text).map(Self),
@@ -304,12 +304,12 @@ impl FromStr for SlowStart {
 }
 
 impl FromStr for WholePercent {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = tower::BoxError;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let percent: Percent = text.parse()?;
         match (percent.basis_points() / 100, percent.basis_points() % 100) {
             (whole @ 1.., 0) => Ok(Self(whole)),
-            _ => Err(format!("{text:?} is not a whole percent from 1 to 100")),
+            _ => Err(format!("{text:?} is not a whole percent from 1 to 100").into()),
         }
     }
 }

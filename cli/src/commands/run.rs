@@ -222,12 +222,11 @@ impl RunArgs {
     /// Creates the plan. This reports all errors that can be found without the registry, before the
     /// program is started.
     fn plan(&self, global: &GlobalArgs, output: Output) -> Result<Plan, CliError> {
-        let invalid = |message: String| CliError::new(ErrorReason::InvalidArgument, message);
         let address = match (&self.address, self.port) {
             (Some(address), _) => Address::parse(address),
             (None, port) => Address::new(&self.host, port.unwrap_or_default()),
         };
-        let parsed_address = address.map_err(invalid)?;
+        let parsed_address = address.map_err(CliError::invalid_argument)?;
         if let Some(warning) = parsed_address.warning(&global.endpoints) {
             output.warn(&warning);
         }
@@ -238,12 +237,12 @@ impl RunArgs {
         let served_credentials = if flags.serves_tls { credentials } else { None };
         if flags.serves_tls && served_credentials.is_none() {
             let message = "--serves-tls needs the certificate of the instance: --tls DIR";
-            return Err(invalid(message.to_owned()));
+            return Err(CliError::invalid_argument(message));
         }
         let check = Check::parse(&self.checks.check, &address, served_credentials.as_ref())
-            .map_err(invalid)?;
+            .map_err(CliError::invalid_argument)?;
 
-        flags.check(&self.service, &self.group).map_err(invalid)?;
+        flags.check(&self.service, &self.group).map_err(CliError::invalid_argument)?;
         let id = flags.id.clone().unwrap_or_else(|| address.clone());
         let program = Program::find(&self.program, self.environment(&id, &address, global))?;
 

@@ -80,7 +80,7 @@ fn weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, CliError> {
 }
 
 impl FromStr for GroupShare {
-    type Err = String;
+    type Err = tower::BoxError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (group, share) = text

@@ -1,5 +1,6 @@
 //! `--plan FILE`: reads the flags of a plan from a TOML file.
 
+use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -26,24 +27,38 @@ struct Flags {
     plan: PlanArgs,
 }
 
+/// Why a plan file is invalid.
+#[derive(Debug, thiserror::Error)]
+enum PlanError {
+    #[error(transparent)]
+    Toml(#[from] toml::de::Error),
+    #[error("unknown key `{key}`. The keys are {}", .keys.join(", "))]
+    UnknownKey { key: String, keys: Vec<String> },
+    #[error("the value of `{key}` cannot be of the type {found}")]
+    WrongType { key: String, found: &'static str },
+    #[error("{}", first_line(.0))]
+    Value(#[from] clap::Error),
+}
+
 impl PlanFileArgs {
     /// The plan of the file. Without a file, it has only defaults.
     pub(super) fn read(&self) -> Result<Plan, CliError> {
         let Some(path) = &self.plan_file else {
             return Ok(Plan::default());
         };
-        let text = fs::read_to_string(path).map_err(|error| invalid(path, &error.to_string()))?;
+        let text = fs::read_to_string(path).map_err(|error| invalid(path, &error))?;
         parse(&text).map_err(|problem| invalid(path, &problem))
     }
 }
 
-fn invalid(path: &Path, problem: &str) -> CliError {
+fn invalid(path: &Path, problem: &dyn Error) -> CliError {
+let problem = problem.to_string();
     let message = format!("--plan {}: {}", path.display(), problem.trim_end());
     CliError::new(ErrorReason::InvalidArgument, message)
 }
 
-fn parse(text: &str) -> Result<Plan, String> {
-    let table: Table = toml::from_str(text).map_err(|error| error.to_string())?;
+fn parse(text: &str) -> Result<Plan, PlanError> {
+    let table: Table = toml::from_str(text)?;
     let keys: Vec<String> = Flags::command()
         .get_arguments()
         .filter_map(|argument| Some(argument.get_long()?.replace('-', "_")))
@@ -52,10 +67,7 @@ fn parse(text: &str) -> Result<Plan, String> {
     let mut flags = Vec::new();
     for (key, value) in &table {
         if !keys.contains(key) {
-            return Err(format!(
-                "unknown key `{key}`. The keys are {}",
-                keys.join(", ")
-            ));
+            return Err(PlanError::UnknownKey { key: key.clone(), keys });
         }
         let values = value
             .as_array()
@@ -65,19 +77,17 @@ fn parse(text: &str) -> Result<Plan, String> {
         }
     }
 
-    match Flags::try_parse_from(flags) {
-        Ok(flags) => Ok(flags.plan.plan()),
-        Err(error) => {
-            // Only the first line of clap's error is kept. The later lines give advice about the
-            // command line, which does not fit a file.
-            let text = error.to_string();
-            let first = text.lines().next().unwrap_or_default();
-            Err(first.trim_start_matches("error: ").to_owned())
-        }
-    }
+    Ok(Flags::try_parse_from(flags)?.plan.plan())
 }
 
-fn flag(key: &str, value: &Value) -> Result<Option<String>, String> {
+/// The first line of clap's error. The rest is command-line advice that doesn't apply to a file.
+fn first_line(error: &clap::Error) -> String {
+let text = error.to_string();
+let first = text.lines().next().unwrap_or_default();
+first.trim_start_matches("error: ").to_owned()
+}
+
+fn flag(key: &str, value: &Value) -> Result<Option<String>, PlanError> {
     let name = key.replace('_', "-");
     match value {
         Value::Boolean(false) => Ok(None),
@@ -85,9 +95,6 @@ fn flag(key: &str, value: &Value) -> Result<Option<String>, String> {
         Value::String(text) => Ok(Some(format!("--{name}={text}"))),
         Value::Integer(number) => Ok(Some(format!("--{name}={number}"))),
         Value::Float(number) => Ok(Some(format!("--{name}={number}"))),
-        other => Err(format!(
-            "the value of `{key}` cannot be of the type {}",
-            other.type_str()
-        )),
+        other => Err(PlanError::WrongType { key: key.to_owned(), found: other.type_str() }),
     }
 }

@@ -11,30 +11,41 @@ pub(crate) struct Address {
     port: u16,
 }
 
+/// Why callers couldn't connect to an address.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AddressError {
+    #[error("callers cannot connect to port 0; give 1 to 65535")]
+    ZeroPort,
+    #[error("{host:?} is not an IP address and not a host name")]
+    InvalidHost { host: String },
+    #[error("callers cannot connect to {host}; give the address of this machine")]
+    Unspecified { host: String },
+    #[error("--address {text:?} is not HOST:PORT")]
+    Syntax { text: String },
+}
+
 impl Address {
     /// Creates an address.
     ///
     /// # Errors
     /// The host or the port is not valid.
-    pub(crate) fn new(host: &str, port: u16) -> Result<Self, String> {
+    pub(crate) fn new(host: &str, port: u16) -> Result<Self, AddressError> {
         let bare = host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'));
         let host = bare.unwrap_or(host);
 
         if port == 0 {
-            return Err("callers cannot connect to port 0; give 1 to 65535".to_owned());
+            return Err(AddressError::ZeroPort);
         }
 
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let is_ip = host.parse::<IpAddr>().is_ok();
         if host.is_empty() || !(is_ip || host.bytes().all(is_name)) {
-            return Err(format!("{host:?} is not an IP address and not a host name"));
+            return Err(AddressError::InvalidHost { host: host.to_owned() });
         }
         if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-            return Err(format!(
-                "callers cannot connect to {host}; give the address of this machine"
-            ));
+            return Err(AddressError::Unspecified { host: host.to_owned() });
         }
 
         let host = host.to_owned();
@@ -45,14 +56,14 @@ impl Address {
     ///
     /// # Errors
     /// The text is not valid. The message has the reason.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, AddressError> {
         if let Some((host, port)) = text.rsplit_once(':')
             && let Ok(port) = port.parse::<u16>()
             && (host.starts_with('[') || !host.contains(':'))
         {
             return Self::new(host, port);
         }
-        Err(format!("--address {text:?} is not HOST:PORT"))
+        Err(AddressError::Syntax { text: text.to_owned() })
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -100,10 +111,10 @@ mod tests {
         assert_eq!(new("10.0.0.7", 80).as_deref(), Ok("10.0.0.7:80"));
         assert_eq!(new("::1", 80).as_deref(), Ok("[::1]:80"));
         assert_eq!(new("[::1]", 80).as_deref(), Ok("[::1]:80"));
-        assert!(new("web-1", 0).unwrap_err().contains("65535"));
+        assert!(new("web-1", 0).unwrap_err().to_string().contains("65535"));
         assert!(new("", 80).is_err());
         assert!(new("a b", 80).is_err());
-        assert!(new("0.0.0.0", 80).unwrap_err().contains("cannot connect"));
+        assert!(new("0.0.0.0", 80).unwrap_err().to_string().contains("cannot connect"));
         let parse = |text| Address::parse(text).map(|address| address.to_string());
         assert_eq!(parse("[::1]:80").as_deref(), Ok("[::1]:80"));
         assert_eq!(parse("web-1.example:80").as_deref(), Ok("web-1.example:80"));

@@ -7,6 +7,7 @@
 //! close, it often repeats a line, and rarely omits one.
 
 use std::collections::HashSet;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use tokio::fs::read_to_string;
@@ -33,11 +34,20 @@ struct Socket<'a> {
     owner: Option<u32>,
 }
 
+/// Why the program's connections can't be counted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CountError {
+    #[error("{IPV4_TABLE}: {0}")]
+    Read(#[source] io::Error),
+    #[error("no process listens on port {port} in this network namespace")]
+    NoListener { port: u16 },
+}
+
 /// Returns the number of open connections to `port`. `address` is the address of the instance.
 ///
 /// # Errors
 /// The reason why the connections cannot be seen.
-pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
+pub(crate) async fn count(address: &str, port: u16) -> Result<usize, CountError> {
     let found = lookup_host(address).await.into_iter().flatten();
     let ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
 
@@ -47,7 +57,7 @@ pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
     if open == Some(0) {
         open = count_in(&read_tables().await?, &ips, port);
     }
-    open.ok_or_else(|| format!("no process listens on port {port} in this network namespace"))
+    open.ok_or(CountError::NoListener { port })
 }
 
 /// Returns the id of the user that has opened the connection from `client` to `server`. `None` if
@@ -68,10 +78,10 @@ fn owner_in(tables: &str, client: SocketAddr, server: SocketAddr) -> Option<u32>
     connection?.owner
 }
 
-async fn read_tables() -> Result<String, String> {
+async fn read_tables() -> Result<String, CountError> {
     let ipv4 = read_to_string(IPV4_TABLE)
         .await
-        .map_err(|error| format!("{IPV4_TABLE}: {error}"))?;
+        .map_err(CountError::Read)?;
     // The file does not exist on a machine without IPv6.
     Ok(ipv4 + &read_to_string(IPV6_TABLE).await.unwrap_or_default())
 }

@@ -17,7 +17,7 @@ use trimtab_tls::credentials;
 use crate::commands::run::address::Address;
 use crate::commands::run::connections;
 use crate::commands::run::event::{DesiredStatus, Effect, Input, SupervisorConfig};
-use crate::commands::run::health_check::{Check, Port};
+use crate::commands::run::health_check::{Check, CheckFailed, Port};
 use crate::commands::run::log::Log;
 use crate::commands::run::log_event::LogEvent;
 use crate::commands::run::process::{Process, Program};
@@ -201,7 +201,7 @@ async fn run_checks(
     checks: &[Check],
     timeout: Duration,
     inputs: &mpsc::Sender<Input>,
-) -> Result<(), String> {
+) -> Result<(), CheckFailed> {
     for check in checks {
         if let Some(served) = check.probe(timeout).await? {
             let is_due = credentials::now() >= served.renewal_due();
@@ -261,7 +261,8 @@ impl Executor {
         let results_tx = self.results_tx.clone();
         let task = tokio::spawn(async move {
             let result = run_checks(&checks, timeout, &results_tx).await;
-            let _ = results_tx.send(Input::Checked(result)).await;
+            let result = result.map_err(|error| error.to_string());
+let _ = results_tx.send(Input::Checked(result)).await;
         });
         self.check_task = Some(AbortOnDropHandle::new(task));
     }
@@ -275,7 +276,8 @@ impl Executor {
         let task = tokio::spawn(async move {
             sleep(after).await;
             let result = connections::count(&address, port).await;
-            let _ = results_tx.send(Input::ConnectionsCounted(result)).await;
+            let result = result.map_err(|error| error.to_string());
+let _ = results_tx.send(Input::ConnectionsCounted(result)).await;
         });
         self.check_task = Some(AbortOnDropHandle::new(task));
     }

@@ -75,6 +75,56 @@ struct Connection {
     certificate: Option<Certificate>,
 }
 
+/// An invalid value of `--check`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("--check {text:?}: {cause}; {SYNTAX_HELP}")]
+pub(crate) struct InvalidCheck { text: String, cause: SyntaxError }
+
+/// What's wrong with a check's URL.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum SyntaxError {
+    #[error("it cannot be read")]
+    Malformed,
+    #[error("it has a user name")]
+    UserName,
+    #[error("it has no port")]
+    MissingPort,
+    #[error("a tcp check has no path")]
+    TcpPath,
+    #[error("there is no such check")]
+    UnknownScheme,
+}
+
+/// A health check that didn't pass.
+#[derive(Debug, thiserror::Error)]
+#[error("{check}: {source}")]
+pub(crate) struct CheckFailed { check: Box<Check>, source: ProbeError }
+
+/// Why a probe failed.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error("no answer within {}", format_duration(*.0))]
+    Timeout(Duration),
+    #[error("{}", error_text(.0))]
+    Connect(#[from] ConnectError),
+    #[error("the proxy at this port has closed the connection")]
+    ProxyClosed,
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error("{}", root_cause(.0))]
+    Http(#[from] hyper::Error),
+    #[error("answered {status}")]
+    HttpStatus { status: StatusCode },
+    #[error(transparent)]
+    Endpoint(tonic::transport::Error),
+    #[error("{}", root_cause(.0))]
+    Transport(#[source] tonic::transport::Error),
+    #[error("answered {}", .status.as_str_name())]
+    NotServing { status: ServingStatus },
+    #[error("answered {:?} {:?}", .status.code(), .status.message())]
+    Grpc { status: tonic::Status },
+}
+
 impl Port {
     pub(crate) async fn probe(address: &str, probe_timeout: Duration) -> Port {
         let Ok(Ok(mut stream)) = timeout(probe_timeout, TcpStream::connect(address)).await else {
@@ -119,8 +169,8 @@ impl Check {
         text: &str,
         registered: &str,
         credentials: Option<&Credentials>,
-    ) -> Result<Self, String> {
-        let invalid = |cause: &str| Err(format!("--check {text:?}: {cause}; {SYNTAX_HELP}"));
+    ) -> Result<Self, InvalidCheck> {
+        let invalid = |cause| Err(InvalidCheck { text: text.to_owned(), cause });
         let url = match text {
             "tcp" | "grpc" => format!("{text}://{registered}"),
             _ if !text.starts_with('/') => text.to_owned(),
@@ -129,20 +179,20 @@ impl Check {
         };
 
         let Ok(uri) = url.parse::<Uri>() else {
-            return invalid("it cannot be read");
+            return invalid(SyntaxError::Malformed);
         };
         let Some(authority) = uri.authority() else {
-            return invalid("it cannot be read");
+            return invalid(SyntaxError::Malformed);
         };
         if authority.as_str().contains('@') {
-            return invalid("it has a user name");
+            return invalid(SyntaxError::UserName);
         }
 
         let port = match (uri.port_u16(), uri.scheme_str()) {
             (Some(port), _) if port > 0 => port,
             (None, Some("http")) if authority.as_str() == authority.host() => HTTP_PORT,
             (None, Some("https")) if authority.as_str() == authority.host() => HTTPS_PORT,
-            _ => return invalid("it has no port"),
+            _ => return invalid(SyntaxError::MissingPort),
         };
 
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
@@ -152,12 +202,12 @@ impl Check {
                 (Protocol::Http { path }, scheme == "https")
             }
             Some("tcp") if matches!(path, "" | "/") => (Protocol::Tcp, false),
-            Some("tcp") => return invalid("a tcp check has no path"),
+            Some("tcp") => return invalid(SyntaxError::TcpPath),
             Some("grpc") => {
                 let service = path.trim_start_matches('/').to_owned();
                 (Protocol::Grpc { service }, credentials.is_some())
             }
-            _ => return invalid("there is no such check"),
+            _ => return invalid(SyntaxError::UnknownScheme),
         };
 
         Ok(Self {
@@ -188,27 +238,24 @@ impl Check {
     pub(crate) async fn probe(
         &self,
         probe_timeout: Duration,
-    ) -> Result<Option<Certificate>, String> {
+    ) -> Result<Option<Certificate>, CheckFailed> {
         let result = match timeout(probe_timeout, self.exchange()).await {
             Ok(result) => result,
-            Err(_) => Err(format!(
-                "no answer within {}",
-                format_duration(probe_timeout)
-            )),
+            Err(_) => Err(ProbeError::Timeout(probe_timeout)),
         };
-        result.map_err(|reason| format!("{self}: {reason}"))
+        result.map_err(|source| CheckFailed { check: Box::new(self.clone()), source })
     }
 
-    async fn exchange(&self) -> Result<Option<Certificate>, String> {
+    async fn exchange(&self) -> Result<Option<Certificate>, ProbeError> {
         let Connection {
             mut stream,
             is_http2,
             certificate,
-        } = self.connect().await.map_err(|error| error_text(&error))?;
+        } = self.connect().await?;
 
         match &self.protocol {
             Protocol::Tcp if self.is_proxied && !stays_open(&mut stream).await => {
-                return Err("the proxy at this port has closed the connection".to_owned());
+                return Err(ProbeError::ProxyClosed);
             }
             // Servers log an error if a TLS connection ends without a shutdown. The check has
             // already passed, so the result of the shutdown is ignored.
@@ -250,7 +297,7 @@ async fn probe_http(
     is_http2: bool,
     address: &str,
     path: &str,
-) -> Result<(), String> {
+) -> Result<(), ProbeError> {
     let builder = if is_http2 {
         Request::get(format!("https://{address}{path}"))
     } else {
@@ -260,16 +307,13 @@ async fn probe_http(
     };
     let request = builder
         .header(header::USER_AGENT, "trimtab-run")
-        .body(Empty::new())
-        .map_err(|error| error.to_string())?;
+        .body(Empty::new())?;
 
-    let status = send(TokioIo::new(stream), is_http2, request)
-        .await
-        .map_err(|error| root_cause(&error))?;
+    let status = send(TokioIo::new(stream), is_http2, request).await?;
     if status.is_success() || status.is_redirection() {
         Ok(())
     } else {
-        Err(format!("answered {status}"))
+        Err(ProbeError::HttpStatus { status })
     }
 }
 
@@ -302,9 +346,9 @@ async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) ->
     }
 }
 
-async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Result<(), String> {
+async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Result<(), ProbeError> {
     let endpoint =
-        Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+        Endpoint::from_shared(format!("http://{address}")).map_err(ProbeError::Endpoint)?;
     // The connector hands tonic the connection that is already open. It can do so only once, so a
     // reconnect fails.
     let mut stream = Some(TokioIo::new(stream));
@@ -313,7 +357,7 @@ async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Resul
     let channel = endpoint
         .connect_with_connector(connector)
         .await
-        .map_err(|error| root_cause(&error))?;
+        .map_err(ProbeError::Transport)?;
 
     let request = HealthCheckRequest {
         service: service.to_owned(),
@@ -321,12 +365,8 @@ async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Resul
     let result = HealthClient::new(channel).check(request).await;
     match result.map(|result| result.into_inner().status()) {
         Ok(ServingStatus::Serving) => Ok(()),
-        Ok(status) => Err(format!("answered {}", status.as_str_name())),
-        Err(status) => Err(format!(
-            "answered {:?} {:?}",
-            status.code(),
-            status.message()
-        )),
+        Ok(status) => Err(ProbeError::NotServing { status }),
+        Err(status) => Err(ProbeError::Grpc { status }),
     }
 }
 
@@ -356,7 +396,7 @@ impl fmt::Display for Check {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<String, String> {
+    fn read(text: &str) -> Result<String, InvalidCheck> {
         Check::parse(text, "10.0.0.7:8080", None).map(|check| check.to_string())
     }
 
@@ -388,7 +428,7 @@ mod tests {
             ("health", "no port"),
             ("", "cannot be read"),
         ] {
-            let error = read(text).unwrap_err();
+            let error = read(text).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");
             assert!(error.contains("grpc://"), "{error}");
         }

@@ -301,7 +301,7 @@ fn namespace(text: &str) -> Result<String, &'static str> {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = positive_duration(text)?;
+    let timeout = positive_duration(text).map_err(|error| error.to_string())?;
     if !(0.001..=86_400.0).contains(&timeout.as_secs_f64()) {
         return Err("must be 1ms to 24h".to_owned());
     }
