@@ -55,12 +55,20 @@ const TTL: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_se
 /// A flag value that the registry would reject.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidFlag {
-    #[error("{flag} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
-         starting and ending with a letter or digit, and not trimtab")]
+    #[error(
+        "{flag} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
+         starting and ending with a letter or digit, and not trimtab"
+    )]
     Service { flag: &'static str, name: String },
-    #[error("{flag} {value:?} must be 1 to {bytes_max} of [A-Za-z0-9._-], \
-         starting and ending with a letter or digit")]
-    Name { flag: &'static str, value: String, bytes_max: usize },
+    #[error(
+        "{flag} {value:?} must be 1 to {bytes_max} of [A-Za-z0-9._-], \
+         starting and ending with a letter or digit"
+    )]
+    Name {
+        flag: &'static str,
+        value: String,
+        bytes_max: usize,
+    },
     #[error("--capacity {capacity} must be 1 to 10000")]
     Capacity { capacity: u32 },
     #[error("--ttl {} must be 3s to 10m", humantime::format_duration(*.ttl))]
@@ -131,14 +139,21 @@ pub(crate) fn check_service(flag: &'static str, name: &str) -> Result<(), Invali
     if is_name(name, NAME_BYTES_MAX) && is_plain && name != "trimtab" {
         return Ok(());
     }
-    Err(InvalidFlag::Service { flag, name: name.to_owned() })
+    Err(InvalidFlag::Service {
+        flag,
+        name: name.to_owned(),
+    })
 }
 
 fn check_name(flag: &'static str, value: &str, bytes_max: usize) -> Result<(), InvalidFlag> {
     if is_name(value, bytes_max) {
         return Ok(());
     }
-    Err(InvalidFlag::Name { flag, value: value.to_owned(), bytes_max })
+    Err(InvalidFlag::Name {
+        flag,
+        value: value.to_owned(),
+        bytes_max,
+    })
 }
 
 fn is_name(value: &str, bytes_max: usize) -> bool {

@@ -24,7 +24,10 @@ pub(crate) enum LogFormat {
 /// An invalid value of `TRIMTAB_LOG`.
 #[derive(Debug, thiserror::Error)]
 #[error("TRIMTAB_LOG is {directives:?}: {source}")]
-pub(crate) struct InvalidFilter { directives: String, source: ParseError }
+pub(crate) struct InvalidFilter {
+    directives: String,
+    source: ParseError,
+}
 
 /// Starts to write the log lines that TRIMTAB_LOG selects.
 pub(crate) fn start(format: LogFormat) -> Result<(), InvalidFilter> {
@@ -36,7 +39,10 @@ pub(crate) fn start(format: LogFormat) -> Result<(), InvalidFilter> {
     };
     let filter = format!("{LIBRARY_DIRECTIVES},{directives}")
         .parse::<Targets>()
-        .map_err(|source| InvalidFilter { directives: directives.to_owned(), source })?;
+        .map_err(|source| InvalidFilter {
+            directives: directives.to_owned(),
+            source,
+        })?;
 
     let use_color = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let layer = fmt::layer().with_writer(io::stderr).with_ansi(use_color);

@@ -37,7 +37,11 @@ enum Defect {
     #[error("it cannot be decoded: {source}")]
     Decode { source: prost::DecodeError },
     #[error("it has revision {revision} of {service}, and was sent as revision {sent_as}")]
-    Mismatch { service: String, revision: u64, sent_as: u64 },
+    Mismatch {
+        service: String,
+        revision: u64,
+        sent_as: u64,
+    },
     #[error("its metadata has more than {COPIED_BYTES_MAX} bytes")]
     MetadataTooLarge,
     #[error("it has metadata for the missing instance {index}")]
@@ -88,10 +92,14 @@ pub fn decode(update: &ViewUpdate) -> Result<View, InvalidView> {
         return Err(invalid(Defect::Checksum));
     }
 
-    let mut view = View::decode(update.view.clone())
-        .map_err(|source| invalid(Defect::Decode { source }))?;
+    let mut view =
+        View::decode(update.view.clone()).map_err(|source| invalid(Defect::Decode { source }))?;
     if view.service != update.service || view.revision != update.revision {
-        return Err(invalid(Defect::Mismatch { service: view.service, revision: view.revision, sent_as: update.revision }));
+        return Err(invalid(Defect::Mismatch {
+            service: view.service,
+            revision: view.revision,
+            sent_as: update.revision,
+        }));
     }
 
     copy_shared_metadata(&mut view).map_err(invalid)?;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
+use trimtab_registry::replica::ReplicaId;
 
 use self::size_quota::Quota;
 use crate::raft::handle::Handle;

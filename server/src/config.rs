@@ -114,7 +114,8 @@ impl ServeArgs {
         let election_timeout = self.election_timeout()?;
         let tls = self.tls_settings()?.map(Arc::new);
 
-        let id = ReplicaId(self.id.unwrap_or(1)); if id == ReplicaId::NONE {
+        let id = ReplicaId(self.id.unwrap_or(1));
+        if id == ReplicaId::NONE {
             return Err(invalid("--id", "0", "replicas are numbered from 1"));
         }
 

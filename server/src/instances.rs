@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use trimtab_registry::replica::ReplicaId;
 use parking_lot::Mutex;
+use trimtab_registry::replica::ReplicaId;
 
 use self::imported::ImportStatus;
 use self::lease::forward::{self, Forwarder};
@@ -35,7 +35,10 @@ pub(crate) struct Instances {
 impl Instances {
     /// The handle exists before Raft starts, because applied log entries update the leases. Pass
     /// the forwarder to [`Instances::start`].
-    pub(crate) fn new(replica_id: ReplicaId, settings: LeaseSettings) -> (Arc<Instances>, Forwarder) {
+    pub(crate) fn new(
+        replica_id: ReplicaId,
+        settings: LeaseSettings,
+    ) -> (Arc<Instances>, Forwarder) {
         let lessor = Arc::new(LessorTask::new(settings));
         let (sender, forwarder) = forward::forwarder();
         let instances = Instances {

@@ -3,11 +3,11 @@
 use futures_util::future::{join, join_all};
 use tokio::net::TcpListener;
 use tonic::Code;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_proto::v1::{
     InstanceStatus, LeaseRef, ResolveRequest, SetStatusRequest, View, resolve_response,
 };
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::node::Node;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
@@ -219,7 +219,9 @@ async fn a_replica_may_move_to_another_address_and_its_log_says_who_its_members_
         let address = listener.local_addr().expect("bound");
         let mut config = config_at(address, directory.path());
         for id in members {
-            config.members.insert(ReplicaId(*id), format!("127.0.0.1:{id}"));
+            config
+                .members
+                .insert(ReplicaId(*id), format!("127.0.0.1:{id}"));
         }
         Node::start_on(listener, config).await
     };

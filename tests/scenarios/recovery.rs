@@ -14,7 +14,6 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tonic::Code;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
 use trimtab_client::Error;
@@ -23,6 +22,7 @@ use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{RaftRequest, SnapshotFileSource};
 use trimtab_proto::v1::{DeregisterRequest, InstanceDetail, InstanceStatus};
 use trimtab_proto::view::ServiceView;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_server::node::Node;
 use trimtab_server::raft::backup::data_dir::StoppedReplica;
@@ -208,7 +208,11 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     assert!(known.last() >= stale.state.registry.applied());
     let state = encode_state(&known.state.membership, &known.state.registry);
     let path = files.path().join("survivor");
-    fs::write(&path, format::encode(&known.header(Timestamp::UNIX_EPOCH), state).concat()).expect("written");
+    fs::write(
+        &path,
+        format::encode(&known.header(Timestamp::UNIX_EPOCH), state).concat(),
+    )
+    .expect("written");
     let snapshot = SnapshotFile::read(&path).expect("a complete file");
     let old_cluster_id = snapshot.header.cluster_id;
 

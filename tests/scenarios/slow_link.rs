@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::AdminClient;
 use trimtab_client::Client;
 use trimtab_client::registry::Replicas;
 use trimtab_proto::v1::{Instance, RegisterBatchRequest, RegisterRequest};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};

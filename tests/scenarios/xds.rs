@@ -251,7 +251,11 @@ async fn xds_client_with_view_is_answered_when_registry_is_no_longer_new() {
     let newcomer = async { Ads::open(address).await.begin("catalog/v1").await };
     let (mut resumed, ()) = tokio::join!(Ads::open_with(address, resumed), newcomer);
     resumed.begin("catalog/v1").await;
-    assert!(started.elapsed() >= WARMUP_PERIOD, "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= WARMUP_PERIOD,
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 /// gRPC clients may need up to 144 seconds to connect again.

@@ -2,8 +2,8 @@
 
 use trimtab_registry::replica::ReplicaId;
 
-use crate::machines::machine_index;
 use crate::host::Host;
+use crate::machines::machine_index;
 use crate::packet::Node;
 use crate::world::World;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::watch_request::Kind as RequestKind;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_tests::simulated_caller::{Caller as Core, ConnectionState};
 
 use crate::connections::Connection;

@@ -2,10 +2,10 @@
 
 use trimtab_registry::replica::ReplicaId;
 
-use crate::machines::machine_index;
 use crate::disk::Disk;
 use crate::fleet::{Degradation, Instance, Lifecycle, ZONES};
 use crate::host::campaign_now;
+use crate::machines::machine_index;
 use crate::packet::{Node, Outbox};
 use crate::rng::SimRng;
 use crate::world::{Event, GROUPS, SERVICES, World};
@@ -324,7 +324,9 @@ impl World {
     /// that it won. Another replica is told to start an election now, with a message from the
     /// leader that it knew. It does so in the same term.
     fn rival(&mut self, voter: ReplicaId, candidate: ReplicaId) {
-        let others = self.replica_ids().filter(|id| ![voter, candidate].contains(id));
+        let others = self
+            .replica_ids()
+            .filter(|id| ![voter, candidate].contains(id));
         let others: Vec<ReplicaId> = others.collect();
         let until = self.now + self.rng.between(200, 700);
         for other in self.replica_ids().filter(|id| *id != candidate) {

@@ -4,7 +4,6 @@ mod machines;
 
 use std::num::NonZeroU32;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{
     Command, Deregister, KnownRoute, Register, RegisterBatch, SetStatus,
 };
@@ -12,6 +11,7 @@ use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, LeaseKe
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Identity, Reason};
 use trimtab_registry::timestamp::Timestamp;

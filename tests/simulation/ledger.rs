@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{LeaseKey, Ttl};
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::outcome::{Applied, Outcome};
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;

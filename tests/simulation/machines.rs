@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::error::FatalError;
 
 use crate::disk::Disk;

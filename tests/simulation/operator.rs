@@ -7,10 +7,10 @@ use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::membership::{Member, Members};
 
-use crate::machines::machine_index;
 use crate::faults::{LOST_DISKS, MEMBERS};
 use crate::host::Host;
 use crate::machines::ReplicaMachine;
+use crate::machines::machine_index;
 use crate::packet::{Call, Node, Packet, Reply, Request, Response};
 use crate::world::{Event, World};
 
@@ -235,7 +235,12 @@ impl World {
 
     /// Whether these voters have a quorum without `lost`, without members that are gone, and
     /// without the replica whose disk may be damaged.
-    fn has_quorum_without(&self, members: &Members, voters: &[ReplicaId], lost: Option<ReplicaId>) -> bool {
+    fn has_quorum_without(
+        &self,
+        members: &Members,
+        voters: &[ReplicaId],
+        lost: Option<ReplicaId>,
+    ) -> bool {
         let is_lost = |id: &&ReplicaId| {
             let is_uncertain = [lost, self.flipped].contains(&Some(**id));
             is_uncertain || members.membership.get(**id).is_some() && self.is_gone(members, **id)
@@ -248,7 +253,8 @@ impl World {
     pub(crate) fn may_lose(&self, id: ReplicaId) -> bool {
         let members = self.ledger.members();
         let voters: Vec<_> = members.voters().collect();
-        self.operator.job.is_none() && !members.is_joint()
+        self.operator.job.is_none()
+            && !members.is_joint()
             && self.has_quorum_without(&members, &voters, Some(id))
     }
 

@@ -1,7 +1,6 @@
 //! The nodes of a run, and the messages between them.
 
 use bytes::Bytes;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::LoadResponse;
 use trimtab_proto::v1::{WatchRequest, WatchResponse};
 use trimtab_registry::command::MoveRollout;
@@ -11,6 +10,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::removal::RemovalNotice;
 

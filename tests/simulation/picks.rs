@@ -8,9 +8,9 @@ use trimtab_proto::v1::{View, WatchResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_tests::simulated_caller::Picked;
 
-use crate::machines::machine_index;
 use crate::expected::{Expected, Member, ServingGroup, expect};
 use crate::lost_registry;
+use crate::machines::machine_index;
 use crate::planted::PlantedBug;
 use crate::requests::{Call, Stickiness};
 use crate::vanished_instances::{RetainedInstances, prune_retained};

@@ -1,9 +1,9 @@
 //! All randomness of a run: one generator with one seed. It gives the same numbers on every
 //! machine.
 
-use trimtab_registry::replica::ReplicaId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, RngExt as _, SeedableRng as _};
+use trimtab_registry::replica::ReplicaId;
 
 /// The random number generator of a run.
 #[derive(Debug)]

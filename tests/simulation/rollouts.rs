@@ -6,7 +6,6 @@ mod requests;
 
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
@@ -14,6 +13,7 @@ use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, Servi
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::Move;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;

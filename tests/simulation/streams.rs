@@ -1,7 +1,7 @@
 //! Watch streams on the network. Messages arrive in order and sometimes late, or the stream breaks.
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::watch_request::Kind;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::machines::machine_index;
 use crate::packet::{Node, StreamMessage};

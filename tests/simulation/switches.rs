@@ -3,8 +3,8 @@
 use trimtab_registry::name::ServiceName;
 use trimtab_server::callers::connected::RECONNECT_GRACE;
 
-use crate::machines::machine_index;
 use crate::lost_registry::own;
+use crate::machines::machine_index;
 use crate::packet::{Reply, Response, Tally};
 use crate::world::{SERVICES, World};
 

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::instances::lease::LeaseSettings;
 use trimtab_server::raft::membership::Member;
 
-use crate::machines::machine_index;
 use crate::callers::{Caller, CallerAction};
 use crate::counts::Counts;
 use crate::faults::{BLOCKED_DISKS, CRASHES, LOST_DISKS, MEMBERS, PAUSES, ROLLING, SLOW_DISKS};
@@ -19,6 +18,7 @@ use crate::host::{Host, Setup};
 use crate::ledger::{KeepaliveLog, Ledger};
 use crate::lost_registry::LostRegistry;
 use crate::machines::ReplicaMachine;
+use crate::machines::machine_index;
 use crate::network::Network;
 use crate::operator::Operator;
 use crate::packet::{Call, Node, Outbox, Packet, Reply, Request, Response, StreamMessage};
@@ -160,8 +160,9 @@ impl World {
             address: format!("127.0.0.{id}:1"),
             disk_id: 10 + id,
         };
-        let initial_members: BTreeMap<ReplicaId, Member> =
-            (1..=replicas).map(|id| (ReplicaId(id), member(id))).collect();
+        let initial_members: BTreeMap<ReplicaId, Member> = (1..=replicas)
+            .map(|id| (ReplicaId(id), member(id)))
+            .collect();
         let setup = Setup {
             seed,
             initial_members,

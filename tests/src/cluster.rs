@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_admin::AdminClient;
 use trimtab_client::registry::Replicas;
 use trimtab_proto::v1::cluster_client::ClusterClient;
@@ -18,6 +17,7 @@ use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_proto::v1::{
     Instance, RegisterRequest, RegisterResponse, ReplicaRole, ReplicaStatus, StatusRequest,
 };
+use trimtab_registry::replica::ReplicaId;
 use trimtab_server::config::Config;
 use trimtab_server::node::Node;
 use trimtab_tls::connect::Connector;
@@ -75,7 +75,9 @@ impl Cluster {
             let mut config = cluster.config(id);
             if config.members.len() == 1 {
                 // With port 0, the replica does not wait for members of an earlier cluster.
-                config.members.insert(ReplicaId(id), "127.0.0.1:0".to_owned());
+                config
+                    .members
+                    .insert(ReplicaId(id), "127.0.0.1:0".to_owned());
             }
             async move { (id, Node::start(config).await.expect("the replica starts")) }
         });
@@ -93,7 +95,9 @@ impl Cluster {
         }
         let addresses = self.harness.addresses.iter();
         Config {
-            members: addresses.map(|(id, at)| (ReplicaId(*id), at.to_string())).collect(),
+            members: addresses
+                .map(|(id, at)| (ReplicaId(*id), at.to_string()))
+                .collect(),
             ..harness::config(arguments)
         }
     }

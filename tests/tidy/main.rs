@@ -114,7 +114,13 @@ fn crates_without_io_depend_on_data_alone() {
         dependencies("server/load"),
         ["thiserror", "trimtab-proto", "trimtab-registry"]
     );
-    let rollout = ["prost", "thiserror", "trimtab-load", "trimtab-proto", "trimtab-registry"];
+    let rollout = [
+        "prost",
+        "thiserror",
+        "trimtab-load",
+        "trimtab-proto",
+        "trimtab-registry",
+    ];
     assert_eq!(dependencies("server/rollout"), rollout);
     let client_core = [
         "bytes",

@@ -60,11 +60,17 @@ struct Mapping {
 /// An invalid identity, role or role mapping. Each variant holds the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
-    #[error("{0:?} is no identity; write spiffe://corp/ns/shop/sa/cart, dns:cart.corp, or the role of a certificate that `trimtab cert` made: service/cart")]
+    #[error(
+        "{0:?} is no identity; write spiffe://corp/ns/shop/sa/cart, dns:cart.corp, or the role of a certificate that `trimtab cert` made: service/cart"
+    )]
     Identity(String),
-    #[error("{0:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1")]
+    #[error(
+        "{0:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1"
+    )]
     Role(String),
-    #[error("{0:?}: write ROLE=PATTERN, for example service/{{name}}=spiffe://corp/ns/*/sa/{{name}}")]
+    #[error(
+        "{0:?}: write ROLE=PATTERN, for example service/{{name}}=spiffe://corp/ns/*/sa/{{name}}"
+    )]
     Syntax(String),
     #[error("{0:?}: a pattern begins with spiffe://, dns: or group:")]
     Scheme(String),
@@ -129,9 +135,7 @@ pub fn parse_identity(text: &str) -> Result<Identity, MappingError> {
     if text.contains("://") || text.starts_with("dns:") {
         return Ok(text.into());
     }
-    let role = Role::parse(text).map_err(|_| {
-        MappingError::Identity(text.to_owned())
-    })?;
+    let role = Role::parse(text).map_err(|_| MappingError::Identity(text.to_owned()))?;
     Ok(format!("spiffe://{TRUST_DOMAIN}/{role}").as_str().into())
 }
 
@@ -148,9 +152,7 @@ impl Role {
     /// Reads `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `source/NAME`,
     /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `proxy/NAME`, `reader/NAME` or `reader`.
     pub fn parse(text: &str) -> Result<Role, MappingError> {
-        let invalid = || {
-            MappingError::Role(text.to_owned())
-        };
+        let invalid = || MappingError::Role(text.to_owned());
         let is_name =
             |name: &str| name == NAME || (!name.is_empty() && name.chars().all(is_allowed));
 

@@ -242,7 +242,9 @@ impl RunArgs {
         let check = Check::parse(&self.checks.check, &address, served_credentials.as_ref())
             .map_err(CliError::invalid_argument)?;
 
-        flags.check(&self.service, &self.group).map_err(CliError::invalid_argument)?;
+        flags
+            .check(&self.service, &self.group)
+            .map_err(CliError::invalid_argument)?;
         let id = flags.id.clone().unwrap_or_else(|| address.clone());
         let program = Program::find(&self.program, self.environment(&id, &address, global))?;
 

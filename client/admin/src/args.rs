@@ -154,8 +154,7 @@ pub enum ParseDurationError {
 /// # Errors
 /// The text is not a duration with a unit.
 pub fn duration(text: &str) -> Result<Duration, ParseDurationError> {
-    humantime::parse_duration(text)
-        .map_err(ParseDurationError::Invalid)
+    humantime::parse_duration(text).map_err(ParseDurationError::Invalid)
 }
 
 /// Like [`duration`], but the duration must be more than 0.

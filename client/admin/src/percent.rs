@@ -30,15 +30,17 @@ pub enum ParsePercentError {
     /// A number below 1 without `%`, which could be meant as a fraction.
     #[error("{text:?} can mean {percent} or {fraction}: write one of these")]
     Ambiguous {
-/// The input.
-text: String,
-/// Its value as a percentage.
-percent: Percent,
-/// Its value as a fraction of 1.
-fraction: Percent,
-},
+        /// The input.
+        text: String,
+        /// Its value as a percentage.
+        percent: Percent,
+        /// Its value as a fraction of 1.
+        fraction: Percent,
+    },
     /// This input isn't a number from 0 to 100 with at most two decimals.
-    #[error("{0:?} is not a share: write 0 to 100 with at most two decimals, for example 12.5 or 12.5%")]
+    #[error(
+        "{0:?} is not a share: write 0 to 100 with at most two decimals, for example 12.5 or 12.5%"
+    )]
     Invalid(String),
 }
 
@@ -55,7 +57,11 @@ impl FromStr for Percent {
             Some(basis_points @ 1..100) if !text.ends_with('%') => {
                 let percent = Self { basis_points };
                 let fraction = Self::from_basis_points(basis_points * 100);
-                Err(ParsePercentError::Ambiguous { text: text.to_owned(), percent, fraction })
+                Err(ParsePercentError::Ambiguous {
+                    text: text.to_owned(),
+                    percent,
+                    fraction,
+                })
             }
             Some(basis_points @ 0..=TOTAL_BASIS_POINTS) => Ok(Self { basis_points }),
             _ => Err(ParsePercentError::Invalid(text.to_owned())),

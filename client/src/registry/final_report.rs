@@ -101,7 +101,10 @@ impl FinalReporter {
             },
         );
         if let Err(error) = sent {
-            tracing::debug!(error = error.to_string(), "the last calls were not reported");
+            tracing::debug!(
+                error = error.to_string(),
+                "the last calls were not reported"
+            );
         }
     }
 }

@@ -73,7 +73,11 @@ impl Controller {
 
     /// Whether the apiserver still has this version of the Rollout. A watch that has failed keeps
     /// its last objects, so `argo` can be out of date.
-    async fn is_up_to_date(&self, argo: &ArgoRollout, releases: &Releases) -> Result<bool, ExecuteError> {
+    async fn is_up_to_date(
+        &self,
+        argo: &ArgoRollout,
+        releases: &Releases,
+    ) -> Result<bool, ExecuteError> {
         let current = self
             .api(&releases.origin.namespace)
             .get_opt(&argo.name_any())

@@ -104,9 +104,9 @@ pub(super) enum PlanError {
 
 /// The first line of clap's error, truncated because it may quote a 256 KiB annotation.
 fn summary(error: &clap::Error) -> String {
-let text = error.to_string();
-let message = text.trim_start_matches("error: ").chars();
-message.take_while(|c| *c != '\n').take(256).collect()
+    let text = error.to_string();
+    let message = text.trim_start_matches("error: ").chars();
+    message.take_while(|c| *c != '\n').take(256).collect()
 }
 
 /// The settings with which a release can get calls without a verdict.

@@ -122,8 +122,7 @@ impl History {
 
         // Periods of the future are dropped too, because the wall clock can be set back.
         let retained = now.saturating_sub(RETENTION)..now;
-        self.periods
-            .retain(|period| retained.contains(&period.end));
+        self.periods.retain(|period| retained.contains(&period.end));
 
         if let Some(start) = self.polled.replace(now)
             && start < now
@@ -177,9 +176,7 @@ impl History {
     /// The periods of a service that end after `after`.
     pub fn for_service(&self, service: &str, after: Timestamp) -> LoadHistory {
         let timestamp = |at: Timestamp| SystemTime::from(at).into();
-        let first = self
-            .periods
-            .partition_point(|period| period.end <= after);
+        let first = self.periods.partition_point(|period| period.end <= after);
         let periods = self.periods.range(first..).filter_map(|period| {
             let groups: Vec<GroupRequests> = period.rows_for(service).map(Row::message).collect();
             let length = period.length();
@@ -261,8 +258,8 @@ impl Row {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_registry::replica::ReplicaId;
     use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
+    use trimtab_registry::replica::ReplicaId;
 
     use super::*;
 
@@ -333,8 +330,17 @@ mod tests {
         }
         assert_eq!(history.period(), Duration::from_secs(18));
         for minute in 1..=120 {
-            history.add(Timestamp::from_secs(minute * 60), &poll([response(7, 1, 1 + minute)]));
+            history.add(
+                Timestamp::from_secs(minute * 60),
+                &poll([response(7, 1, 1 + minute)]),
+            );
         }
-        assert_eq!(history.for_service("s0", Timestamp::UNIX_EPOCH).periods.len(), 61);
+        assert_eq!(
+            history
+                .for_service("s0", Timestamp::UNIX_EPOCH)
+                .periods
+                .len(),
+            61
+        );
     }
 }

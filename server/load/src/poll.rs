@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{
     DependencyTotals, LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals,
 };
+use trimtab_registry::replica::ReplicaId;
 
 use crate::causes::FailedRequests;
 use crate::dependencies::Requests;

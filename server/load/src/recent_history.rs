@@ -193,13 +193,13 @@ impl RecentHistory {
         };
         let change = service.last_weight_change();
 
-        let changed = change.map_or(Timestamp::UNIX_EPOCH, |change| change.at.saturating_add(REPORT_DELAY));
+        let changed = change.map_or(Timestamp::UNIX_EPOCH, |change| {
+            change.at.saturating_add(REPORT_DELAY)
+        });
         let comparable = slices
             .iter()
             .rev()
-            .take_while(|slice| {
-                slice.time.start >= changed && !slice.is_missing_release(service)
-            })
+            .take_while(|slice| slice.time.start >= changed && !slice.is_missing_release(service))
             .count();
 
         let switch = self
@@ -378,9 +378,7 @@ impl BeforeSwitch {
             .filter(|(group, _)| (*group == new) == is_accepted);
         let (group, _) = compared.max_by_key(|(_, weight)| *weight)?;
 
-        let before = slices
-            .iter()
-            .filter(|slice| slice.time.end <= switch.at);
+        let before = slices.iter().filter(|slice| slice.time.end <= switch.at);
         let start = before.clone().next()?.time.start;
         let end = before.clone().next_back()?.time.end;
         let length = end.saturating_duration_since(start);

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::LoadTotals;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::replica::ReplicaId;
 
 use crate::causes::FailedRequests;
 use crate::dependencies::Requests;

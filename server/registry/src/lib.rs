@@ -16,6 +16,6 @@ pub use encoding::snapshot;
 pub use model::state::{address_index, cluster_version, rollouts};
 pub use model::{
     cluster_changes, command, destination, drain, event, group, history, instance, instances,
-    limits, name, notice, outcome, policy, printable, rejection, replica, revision, rollout, route, rule,
-    service, source, state, text, timestamp, view,
+    limits, name, notice, outcome, policy, printable, rejection, replica, revision, rollout, route,
+    rule, service, source, state, text, timestamp, view,
 };

@@ -122,7 +122,11 @@ impl Query {
     ///
     /// # Errors
     /// The rule that the text or the window breaks. A window has 1 to 120 whole seconds.
-    pub fn new(template: &str, window: Duration, must_not_fall: bool) -> Result<Query, InvalidQuery> {
+    pub fn new(
+        template: &str,
+        window: Duration,
+        must_not_fall: bool,
+    ) -> Result<Query, InvalidQuery> {
         let window_seconds = window.as_secs();
         if window.subsec_nanos() > 0 || !(1..=WINDOW_SECONDS_MAX).contains(&window_seconds) {
             return Err(InvalidQuery::Window);

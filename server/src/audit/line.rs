@@ -143,7 +143,13 @@ impl Line {
         }
     }
 
-    fn applied(cluster: u64, revision: u64, at: Timestamp, author: &Author, reason: &Reason) -> Line {
+    fn applied(
+        cluster: u64,
+        revision: u64,
+        at: Timestamp,
+        author: &Author,
+        reason: &Reason,
+    ) -> Line {
         Line {
             time: time(at),
             cluster: format!("{cluster:016x}"),

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use tokio::time::{Instant, timeout};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{AcksRequest, AcksResponse, CallerAck, CallerCount};
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::ConnectedCallers;
@@ -135,7 +135,10 @@ impl AckCollector {
             let acks = services
                 .iter()
                 .flat_map(|service| self.callers.service_acks(now, service))
-                .map(|ack| CallerAck { replica: replica.0, ..ack })
+                .map(|ack| CallerAck {
+                    replica: replica.0,
+                    ..ack
+                })
                 .collect();
             let in_flight = services
                 .iter()

@@ -95,8 +95,8 @@ fn decode(bytes: &[u8]) -> Option<Vec<Loss>> {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_registry::replica::ReplicaId;
     use trimtab_registry::name::ServiceName;
+    use trimtab_registry::replica::ReplicaId;
 
     use super::*;
     use crate::callers::wait_after_loss::Cause;

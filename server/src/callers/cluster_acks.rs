@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{AcksResponse, CallerAck, RequestsInFlight};
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::replica::ReplicaId;
 
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::connected::in_flight::LONG_REQUESTS_ID;
@@ -65,7 +65,8 @@ pub struct Acks {
 impl ClusterAcks {
     pub fn add_response(&mut self, replica: ReplicaId, response: AcksResponse) {
         self.responded.insert(replica);
-        self.members.extend(response.members.into_iter().map(ReplicaId));
+        self.members
+            .extend(response.members.into_iter().map(ReplicaId));
 
         for ack in response.acks {
             self.add_ack(ack);

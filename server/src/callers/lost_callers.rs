@@ -180,7 +180,8 @@ impl LostCallers {
 
     /// Begins an outage for each replica whose last run does not answer.
     fn find_outages(&mut self, now: Duration, results: &BTreeMap<ReplicaId, PollResult>) {
-        let replicas: BTreeSet<ReplicaId> = results.keys().chain(self.running.keys()).copied().collect();
+        let replicas: BTreeSet<ReplicaId> =
+            results.keys().chain(self.running.keys()).copied().collect();
         for replica in replicas {
             let before = self.running.get(&replica);
             let run = before.map(|before| before.run);

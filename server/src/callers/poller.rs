@@ -7,8 +7,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
+use trimtab_registry::replica::ReplicaId;
 
 use crate::callers::connected::{ConnectedCallers, Protocol};
 use crate::callers::counts::CallerCounts;

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1;
 use trimtab_registry::printable::quoted;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::callers::counts::{CallerCounts, Origin};
 use crate::convert::duration;

@@ -7,7 +7,6 @@ use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::{
     AddReplicaRequest, AddReplicaResponse, Members, PromoteReplicaRequest, PromoteReplicaResponse,
@@ -15,6 +14,7 @@ use trimtab_proto::v1::{
     TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::text::{Actor, Identity, Reason};
 
 use crate::cluster::Cluster;
@@ -265,10 +265,20 @@ async fn add(
 }
 
 /// Asks the replica at `address` for its id, and checks that it can join.
-async fn identify_new_replica(cluster: &Cluster, address: &str) -> Result<(ReplicaId, Member), Status> {
+async fn identify_new_replica(
+    cluster: &Cluster,
+    address: &str,
+) -> Result<(ReplicaId, Member), Status> {
     let local = cluster.peers.local();
     let identify = |at: String| async move {
-        let response = identify_at(&local.dialer, &at, ReplicaId::NONE, local.id, local.contact.disk_id).await;
+        let response = identify_at(
+            &local.dialer,
+            &at,
+            ReplicaId::NONE,
+            local.id,
+            local.contact.disk_id,
+        )
+        .await;
         response.map_err(|error| {
             Status::failed_precondition(format!(
                 "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
@@ -368,7 +378,8 @@ async fn remove(
     }
 
     let removal = Change::Remove {
-        id, force: request.force,
+        id,
+        force: request.force,
     };
     let changed = change(
         &cluster,
@@ -424,5 +435,7 @@ async fn transfer_leadership(
 ) -> Result<TransferLeadershipResponse, Status> {
     let to = ReplicaId::nonzero(request.to);
     let leader_id = cluster.raft.transfer_leadership(to).await?;
-    Ok(TransferLeadershipResponse { leader_id: leader_id.0 })
+    Ok(TransferLeadershipResponse {
+        leader_id: leader_id.0,
+    })
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::IdentifyResponse;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::cluster::Cluster;
 use crate::raft::handle::Handle;

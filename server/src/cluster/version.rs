@@ -3,10 +3,10 @@
 //! That rules out a downgrade, so it only happens at an operator's request.
 
 use tonic::Status;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::FinalizeUpgradeResponse;
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::command::Command;
+use trimtab_registry::replica::ReplicaId;
 
 use super::Cluster;
 

@@ -91,8 +91,8 @@ fn read(path: &Path) -> Result<Queries, ConfigError> {
         })?;
 
     let queries = entries.into_iter().map(|(name, entry)| {
-        let query =
-            parse(&name, &entry).map_err(|rule| invalid("a query of --queries", &name, rule.to_string()))?;
+        let query = parse(&name, &entry)
+            .map_err(|rule| invalid("a query of --queries", &name, rule.to_string()))?;
         Ok((name, query))
     });
     queries.collect()
@@ -114,8 +114,7 @@ fn parse(name: &str, entry: &Entry) -> Result<Query, EntryError> {
     GroupName::parse(name).map_err(EntryError::Name)?;
 
     let window = match &entry.window {
-        Some(text) => humantime::parse_duration(text)
-            .map_err(EntryError::Window)?,
+        Some(text) => humantime::parse_duration(text).map_err(EntryError::Window)?,
         None => DEFAULT_WINDOW,
     };
     let must_not_fall = entry.must_not == Direction::Fall;

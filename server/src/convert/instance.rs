@@ -177,7 +177,10 @@ fn millis(duration: &prost_types::Duration) -> u64 {
 }
 
 /// Converts a change of status.
-pub(crate) fn set_status(request: &v1::SetStatusRequest, at: Timestamp) -> Result<SetStatus, Invalid> {
+pub(crate) fn set_status(
+    request: &v1::SetStatusRequest,
+    at: Timestamp,
+) -> Result<SetStatus, Invalid> {
     let Some(lease) = &request.lease else {
         return Err(Invalid::new("lease", "", "must be set"));
     };

@@ -159,7 +159,8 @@ mod tests {
     #[test]
     fn drain_lasts_for_its_time_whatever_the_clocks_show() {
         let mut registry = with_two_instances();
-        let mut deadlines = DrainDeadlines::at_start(&registry, Timestamp::from_millis(9 * HOUR_MS));
+        let mut deadlines =
+            DrainDeadlines::at_start(&registry, Timestamp::from_millis(9 * HOUR_MS));
         for at_ms in [4, 14].map(|hours| hours * HOUR_MS) {
             let started = Duration::from_millis(at_ms);
             drain(&mut registry, Timestamp::from_millis(at_ms));

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Alarm, Severity};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::timestamp::Timestamp;
 
 use crate::convert;
@@ -171,9 +171,15 @@ mod tests {
         tracker.add_start_times(&mut both);
         assert_eq!(
             both.map(|alarm| alarm.since),
-            [None, Some(convert::timestamp(Timestamp::from_millis(2_000)))]
+            [
+                None,
+                Some(convert::timestamp(Timestamp::from_millis(2_000)))
+            ]
         );
-        assert_eq!(tracker.update(Timestamp::from_millis(4_000), [&v1]), [(Change::Resolved, v2)]);
+        assert_eq!(
+            tracker.update(Timestamp::from_millis(4_000), [&v1]),
+            [(Change::Resolved, v2)]
+        );
     }
 
     #[test]
@@ -184,6 +190,9 @@ mod tests {
         };
         let mut tracker = AlarmTracker::default();
         tracker.update(Timestamp::from_millis(1_000), [&outage("v1")]);
-        assert_eq!(tracker.update(Timestamp::from_millis(2_000), [&outage("v2")]), []);
+        assert_eq!(
+            tracker.update(Timestamp::from_millis(2_000), [&outage("v2")]),
+            []
+        );
     }
 }

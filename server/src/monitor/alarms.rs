@@ -6,10 +6,10 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Action, Alarm, AlarmKind, Severity};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::notice::Verb;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::timestamp::Timestamp;
 
 use crate::{advice, convert};
@@ -50,7 +50,11 @@ fn alarm(kind: AlarmKind, message: impl Into<String>) -> Alarm {
 }
 
 /// Creates an alarm about one replica.
-pub(crate) fn replica_alarm(replica_id: ReplicaId, kind: AlarmKind, message: impl Into<String>) -> Alarm {
+pub(crate) fn replica_alarm(
+    replica_id: ReplicaId,
+    kind: AlarmKind,
+    message: impl Into<String>,
+) -> Alarm {
     Alarm {
         replica_id: replica_id.0,
         ..alarm(kind, message)

@@ -220,7 +220,9 @@ impl Monitor {
     pub(super) fn subscribe_to_alarms(&self) -> mpsc::UnboundedReceiver<AlarmChange> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let tracker = self.state.alarms.lock();
-        let at = self.last_status().map_or(Timestamp::UNIX_EPOCH, |status| status.at);
+        let at = self
+            .last_status()
+            .map_or(Timestamp::UNIX_EPOCH, |status| status.at);
         for alarm in tracker.firing().cloned() {
             // This cannot fail, because the receiver is still here.
             let _ = sender.send(AlarmChange {
@@ -275,12 +277,7 @@ impl Monitor {
         };
         let now = wall_clock::now();
 
-        let long = self
-            .state
-            .load
-            .lock()
-            .recent_history
-            .windows(service, now);
+        let long = self.state.load.lock().recent_history.windows(service, now);
         let tracker = self.state.alarms.lock();
         let firing = tracker
             .firing_for(name.as_str(), now)
@@ -298,10 +295,7 @@ impl Monitor {
 
     /// The calls to a service in the periods that end after `after`.
     pub(crate) fn load_history(&self, service: &ServiceName, after: Timestamp) -> LoadHistory {
-        self.state
-            .load
-            .lock()
-            .for_service(service.as_str(), after)
+        self.state.load.lock().for_service(service.as_str(), after)
     }
 }
 

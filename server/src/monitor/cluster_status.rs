@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::ReplicaStatusRequest;
 use trimtab_proto::v1::{Alarm, GetReplicaIdResponse, ReplicaRole, ReplicaStatus, StatusResponse};
+use trimtab_registry::replica::ReplicaId;
 
 use crate::convert;
 use crate::monitor::Monitor;

@@ -62,11 +62,12 @@ impl StoredState {
 
         let changes = service.history().map(|change| {
             let is_guess = matches!(change.kind, ChangeKind::Recovered { cluster: 0, .. });
-            let delay = if is_guess { GUESS_DELAY } else { Duration::ZERO };
-            (
-                change.revision.0,
-                age(change.at.saturating_add(delay)),
-            )
+            let delay = if is_guess {
+                GUESS_DELAY
+            } else {
+                Duration::ZERO
+            };
+            (change.revision.0, age(change.at.saturating_add(delay)))
         });
         let gone = service
             .groups()

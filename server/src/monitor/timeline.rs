@@ -179,7 +179,12 @@ mod tests {
         let timeline = Timeline::default();
         let name = |number: usize| ServiceName::parse(&format!("s{number}")).expect("valid");
         let add = |number, text: &str| {
-            timeline.add_alarm(&name(number), Timestamp::from_millis(1), TimelineKind::AlarmFiring, text);
+            timeline.add_alarm(
+                &name(number),
+                Timestamp::from_millis(1),
+                TimelineKind::AlarmFiring,
+                text,
+            );
         };
         add(0, "quiet");
         (0..2 * ENTRIES_MAX).for_each(|count| add(1, &count.to_string()));

@@ -16,9 +16,9 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::IdentifyResponse;
 use trimtab_registry::cluster_version::SUPPORTED;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::config::InitialCluster;
 use crate::net::listener::Acceptor;

@@ -25,7 +25,11 @@ const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
     .requests.requests(),
     probes::busiest(.requests)
 )]
-pub(super) struct StillServing { service: ServiceName, group: GroupName, requests: Table }
+pub(super) struct StillServing {
+    service: ServiceName,
+    group: GroupName,
+    requests: Table,
+}
 
 /// Why an instance's requests can't be counted.
 #[derive(Debug, thiserror::Error)]
@@ -90,7 +94,11 @@ impl Operations {
         }
 
         if probes::unexplained(&requests, seconds) > 0.0 {
-            return Err(StillServing { service: service.clone(), group: group.clone(), requests });
+            return Err(StillServing {
+                service: service.clone(),
+                group: group.clone(),
+                requests,
+            });
         }
 
         if warning.is_none() && requests.requests() > 0 {

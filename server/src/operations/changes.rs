@@ -40,8 +40,8 @@ impl Operations {
         request: ShiftRequest,
     ) -> Result<ShiftResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::shift(request, client.identity(), wall_clock::now())
-            .map_err(from_invalid)?;
+        let command =
+            convert::shift(request, client.identity(), wall_clock::now()).map_err(from_invalid)?;
         for shift in &command.shifts {
             debug!(
                 service = %shift.service,
@@ -218,8 +218,8 @@ impl Operations {
         request: AdjustInstanceRequest,
     ) -> Result<AdjustInstanceResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::adjust(request, client.identity(), wall_clock::now())
-            .map_err(from_invalid)?;
+        let command =
+            convert::adjust(request, client.identity(), wall_clock::now()).map_err(from_invalid)?;
 
         match self
             .execute_as(&client, Command::AdjustInstance(command), dry_run)
@@ -246,8 +246,8 @@ impl Operations {
         request: ForgetRequest,
     ) -> Result<ForgetResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::forget(request, client.identity(), wall_clock::now())
-            .map_err(from_invalid)?;
+        let command =
+            convert::forget(request, client.identity(), wall_clock::now()).map_err(from_invalid)?;
 
         match self
             .execute_as(&client, Command::Forget(command), dry_run)
@@ -464,7 +464,9 @@ impl Operations {
             })?;
 
         let bypass = self.check_bypass(&view, &teardown.group).await;
-        warnings.extend(bypass.map_err(|error| forceable_rejection(Reason::NotReady, error.to_string()))?);
+        warnings.extend(
+            bypass.map_err(|error| forceable_rejection(Reason::NotReady, error.to_string()))?,
+        );
         Ok(warnings)
     }
 }

@@ -112,11 +112,7 @@ impl Operations {
             "A rollout cannot pass with that. Check the names of its metrics and labels";
 
         let promql = query.render(service.as_str(), group.as_str());
-        let response = timeout(
-            TIMEOUT,
-            self.prometheus.query(&promql, wall_clock::now()),
-        )
-        .await;
+        let response = timeout(TIMEOUT, self.prometheus.query(&promql, wall_clock::now())).await;
 
         let (result, found) = match response {
             Ok(Ok(Some(0.0))) if query.must_not_fall() => (

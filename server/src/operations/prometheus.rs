@@ -75,11 +75,17 @@ impl Prometheus {
             ])
         };
 
-        timeout(TIMEOUT, both).await.unwrap_or(Err(QueryError::Timeout))
+        timeout(TIMEOUT, both)
+            .await
+            .unwrap_or(Err(QueryError::Timeout))
     }
 
     /// The value of one query at a time. The caller sets the time limit.
-    pub(super) async fn query(&self, promql: &str, at: Timestamp) -> Result<Option<f64>, QueryError> {
+    pub(super) async fn query(
+        &self,
+        promql: &str,
+        at: Timestamp,
+    ) -> Result<Option<f64>, QueryError> {
         let _permit = self.requests.acquire().await;
 
         let form = format!(
@@ -93,9 +99,7 @@ impl Prometheus {
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .header(USER_AGENT, "trimtab");
 
-        let (head, body) = send(request.body(form)?)
-            .await?
-            .into_parts();
+        let (head, body) = send(request.body(form)?).await?.into_parts();
 
         let body = Limited::new(body, RESPONSE_BYTES_MAX)
             .collect()
@@ -110,7 +114,9 @@ fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, QueryErro
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     if let Some(error) = response["error"].as_str() {
         let printable = error.chars().filter(|character| is_printable(*character));
-        return Err(QueryError::Rejected(printable.take(ERROR_LENGTH_MAX).collect()));
+        return Err(QueryError::Rejected(
+            printable.take(ERROR_LENGTH_MAX).collect(),
+        ));
     }
 
     let result = &response["data"]["result"];

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use tonic::Status;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{
     ConnectedClient, ListRevokedResponse, Revocation, RevokeRequest, RevokeResponse,
 };
 use trimtab_registry::command::{Change, Command, Revoke};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Invalid;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Identity, Reason};
 use trimtab_tls::Role;

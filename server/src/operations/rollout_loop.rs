@@ -81,7 +81,7 @@ fn spawn_query(operations: &Operations, target: QueryTarget, tasks: &mut JoinSet
     let controller = Arc::clone(&operations.monitor.analysis);
     tasks.spawn(async move {
         let result = prometheus.query_groups(&target).await;
-let result = result.map_err(|error| error.to_string());
+        let result = result.map_err(|error| error.to_string());
         if let Some(controller) = controller.lock().as_mut() {
             controller.add_query_result(&target, result);
         }

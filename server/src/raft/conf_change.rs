@@ -20,9 +20,9 @@ use prost::Message as _;
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType,
 };
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::cluster_changes::ClusterChange;
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 
 use super::entry::{EntryError, malformed};
@@ -153,7 +153,10 @@ pub enum LeaderTransferError {
     #[error("no other replica has a vote; add one and promote it first")]
     NoSuccessor,
     #[error("{} did not become the leader within {} ms; `trimtab cluster status` shows if it can be reached and has caught up", .to.map_or("no other replica".to_owned(), |id| format!("replica {id}")), .after.as_millis())]
-    TimedOut { to: Option<ReplicaId>, after: Duration },
+    TimedOut {
+        to: Option<ReplicaId>,
+        after: Duration,
+    },
 }
 
 fn list(ids: &[ReplicaId]) -> String {
@@ -201,9 +204,12 @@ impl ConfChangeEntry {
         record: Option<Record>,
     ) -> Self {
         let context = ConfChangeContext {
- added: added.iter().map(|(id, member)| (id.0, member.clone())).collect(),
- record: record.clone(),
- };
+            added: added
+                .iter()
+                .map(|(id, member)| (id.0, member.clone()))
+                .collect(),
+            record: record.clone(),
+        };
         let changes = steps.iter().map(|(kind, id)| ConfChangeSingle {
             change_type: (*kind).into(),
             node_id: id.0,
@@ -246,7 +252,10 @@ impl ConfChangeEntry {
 
         let ConfChangeContext { added, record } = ConfChangeContext::decode(conf.context.clone())
             .map_err(|error| malformed(error.to_string()))?;
-        let added: BTreeMap<_, _> = added.into_iter().map(|(id, member)| (ReplicaId(id), member)).collect();
+        let added: BTreeMap<_, _> = added
+            .into_iter()
+            .map(|(id, member)| (ReplicaId(id), member))
+            .collect();
         if let Some(violation) = added
             .iter()
             .find_map(|(id, member)| member_violation(*id, member))
@@ -255,9 +264,9 @@ impl ConfChangeEntry {
         }
 
         let is_added = |id: ReplicaId| {
-            conf.changes
-                .iter()
-                .any(|step| step.node_id == id.0 && step.change_type() != ConfChangeType::RemoveNode)
+            conf.changes.iter().any(|step| {
+                step.node_id == id.0 && step.change_type() != ConfChangeType::RemoveNode
+            })
         };
         if let Some(id) = added.keys().find(|id| !is_added(**id)) {
             return Err(malformed(format!("it does not add replica {id}")));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use raft::{Config, ReadOnlyOption};
+use trimtab_registry::replica::ReplicaId;
 
 use crate::raft::storage::records::Identity;
 

@@ -1,7 +1,7 @@
 //! Errors of writes and linearizable reads.
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::replica::ReplicaId;
 
 use super::entry::EntryError;
 use super::message::MessageError;
@@ -82,7 +82,11 @@ pub enum FatalError {
     #[error(
         "replica {id} has stopped: its committed entries, up to {commit}, contradict the log of the leader, replica {leader}. It may have the only copy of changes that the others lost. Keep it stopped, and first save its data: `trimtab snapshot save diverged.snap --data-dir DIR`. docs/guides/disaster-recovery.md says how to get the changes back. Then {REPLACE_REPLICA}"
     )]
-    Diverged { id: ReplicaId, commit: u64, leader: ReplicaId },
+    Diverged {
+        id: ReplicaId,
+        commit: u64,
+        leader: ReplicaId,
+    },
     #[error("{0}")]
     Storage(String),
     /// The Raft library refused its configuration or state.

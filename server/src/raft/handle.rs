@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::Outcome;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use super::entry::{COMMAND_BYTES_MAX, decode_command, encode_command};

@@ -7,10 +7,10 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
-use trimtab_registry::replica::ReplicaId;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, StorageError};
+use trimtab_registry::replica::ReplicaId;
 
 use super::membership::contains_member;
 use crate::raft::storage::records::LogPosition;

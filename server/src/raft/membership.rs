@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::ConfState;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::cluster_changes::ClusterChange;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Actor, Author, Identity, Reason};
 use trimtab_registry::timestamp::Timestamp;
@@ -145,7 +145,9 @@ impl Membership {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, &Member)> {
-        self.members.iter().map(|(id, entry)| (ReplicaId(*id), &entry.member))
+        self.members
+            .iter()
+            .map(|(id, entry)| (ReplicaId(*id), &entry.member))
     }
 
     pub fn len(&self) -> usize {
@@ -194,18 +196,28 @@ impl Membership {
 
     /// The index of the entry that added each member.
     pub(super) fn since(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
-        self.members.iter().map(|(id, entry)| (ReplicaId(*id), entry.since))
+        self.members
+            .iter()
+            .map(|(id, entry)| (ReplicaId(*id), entry.since))
     }
 
     /// Applies the entry at `index`: adds members, and removes those that Raft does not count in
     /// `conf` any more.
-    pub(super) fn apply(&mut self, index: u64, added: BTreeMap<ReplicaId, Member>, conf: &ConfState) {
+    pub(super) fn apply(
+        &mut self,
+        index: u64,
+        added: BTreeMap<ReplicaId, Member>,
+        conf: &ConfState,
+    ) {
         for (id, member) in added {
             self.add(id, member, index);
         }
 
         let ids: Vec<u64> = self.members.keys().copied().collect();
-        for id in ids.into_iter().filter(|id| !contains_member(conf, ReplicaId(*id))) {
+        for id in ids
+            .into_iter()
+            .filter(|id| !contains_member(conf, ReplicaId(*id)))
+        {
             if let Some(entry) = self.members.remove(&id) {
                 let Member { address, disk_id } = entry.member;
                 self.removed.push(Removed {
@@ -229,7 +241,11 @@ impl Membership {
         if let Some(id) = all_ids(conf).find(|id| self.get(*id).is_none()) {
             return Some(format!("replica {id} has no address"));
         }
-        if let Some(id) = self.members.keys().find(|id| !contains_member(conf, ReplicaId(**id))) {
+        if let Some(id) = self
+            .members
+            .keys()
+            .find(|id| !contains_member(conf, ReplicaId(**id)))
+        {
             return Some(format!("replica {id} neither votes nor learns"));
         }
         self.iter()
@@ -362,7 +378,9 @@ mod tests {
     }
 
     fn initial_members(list: &[(u64, u64)]) -> BTreeMap<ReplicaId, Member> {
-        let members = list.iter().map(|(id, disk)| (ReplicaId(*id), member(*disk)));
+        let members = list
+            .iter()
+            .map(|(id, disk)| (ReplicaId(*id), member(*disk)));
         members.collect()
     }
 
@@ -372,7 +390,8 @@ mod tests {
 
     #[test]
     fn members_could_change_without_a_replica_that_no_quorum_needs() {
-        let without_1 = |voters, learners| could_change_without(ReplicaId(1), &conf(voters, learners));
+        let without_1 =
+            |voters, learners| could_change_without(ReplicaId(1), &conf(voters, learners));
         assert!(without_1(&[1, 2, 3], &[]));
         assert!(without_1(&[2], &[1]));
         assert!(without_1(&[2, 3], &[1]));
@@ -416,7 +435,10 @@ mod tests {
         assert_eq!(membership.sender(ReplicaId(2), 12), Sender::Removed);
         assert_eq!(membership.sender(ReplicaId(2), 32), Sender::Unknown);
         assert_eq!(membership.sender(ReplicaId(3), 13), Sender::Unknown);
-        assert_eq!(Membership::default().sender(ReplicaId(3), 13), Sender::Member);
+        assert_eq!(
+            Membership::default().sender(ReplicaId(3), 13),
+            Sender::Member
+        );
         let since: Vec<_> = membership.since().collect();
         assert_eq!(since, [(ReplicaId(1), 1), (ReplicaId(2), 6)]);
     }

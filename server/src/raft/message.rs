@@ -1,10 +1,10 @@
 //! Checks the Raft messages of other replicas: the `raft` crate panics on unknown enum values,
 //! missing entries and gaps.
 
-use trimtab_registry::replica::ReplicaId;
 use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use trimtab_registry::replica::ReplicaId;
 
 use super::entry::{COMMAND_BYTES_MAX, ProposalId, decode_command};
 use super::membership::{conf_state_violation, contains_member};
@@ -29,7 +29,11 @@ pub enum MessageError {
     #[error(
         "the message is for replica {id} with data directory {found:016x}, this one has {expected:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {id}`"
     )]
-    DiskMismatch { id: ReplicaId, found: u64, expected: u64 },
+    DiskMismatch {
+        id: ReplicaId,
+        found: u64,
+        expected: u64,
+    },
     #[error(
         "replica {from} is not another member of this cluster, as far as this replica and the members that it knows can tell"
     )]
@@ -206,7 +210,8 @@ fn snapshot_violation(message: &Message) -> Option<String> {
     if let Some(violation) = conf_state_violation(members) {
         return Some(format!("the snapshot {violation}"));
     }
-    (!contains_member(members, ReplicaId(message.to))).then(|| "the snapshot names its receiver".to_owned())
+    (!contains_member(members, ReplicaId(message.to)))
+        .then(|| "the snapshot names its receiver".to_owned())
 }
 
 fn kind_name(kind: MessageType) -> &'static str {

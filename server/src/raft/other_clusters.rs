@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::RaftRequest;
 use trimtab_registry::history::ChangeKind;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 

@@ -71,7 +71,9 @@ mod tests {
     use super::*;
 
     fn notice(from: u64, applied: u64, voters: &[u64]) -> RemovalNotice {
-        let voters = voters.iter().map(|id| (ReplicaId(*id), format!("replica-{id}:1")));
+        let voters = voters
+            .iter()
+            .map(|id| (ReplicaId(*id), format!("replica-{id}:1")));
         RemovalNotice {
             from: ReplicaId(from),
             applied,

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use raft::eraftpb::Message;
 use tokio::sync::oneshot;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
+use trimtab_registry::replica::ReplicaId;
 
 use super::entry::State;
 use super::error::ProposeError;

@@ -73,7 +73,12 @@ mod tests {
         assert!(check.observe(at(12), false, false));
         assert_eq!(check.serving(at(12)), Serving::Yes);
         check.record_current_peer(at(12), ReplicaId(3));
-        assert_eq!(check.serving(at(13)), Serving::No { leader: ReplicaId(3) });
+        assert_eq!(
+            check.serving(at(13)),
+            Serving::No {
+                leader: ReplicaId(3)
+            }
+        );
         assert_eq!(check.serving(at(14)), Serving::Yes);
         check.record_current_peer(at(15), ReplicaId(3));
         check.observe(at(15), true, false);

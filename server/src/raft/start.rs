@@ -9,9 +9,9 @@ use std::sync::mpsc::{TrySendError, sync_channel};
 use std::thread;
 use std::time::Instant;
 
-use trimtab_registry::replica::ReplicaId;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
+use trimtab_registry::replica::ReplicaId;
 
 use super::config::ReplicaConfig;
 use super::error::FatalError;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{Command, Register};
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::text::Identity;
 use trimtab_registry::timestamp::Timestamp;
 

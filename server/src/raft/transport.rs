@@ -13,11 +13,11 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 use tonic::transport::{Channel, Endpoint};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{
     ForwardKeepalivesRequest, ForwardKeepalivesResponse, IdentifyResponse,
 };
+use trimtab_registry::replica::ReplicaId;
 
 mod addresses;
 pub mod error;

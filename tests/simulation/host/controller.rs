@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::LoadResponse;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::{Controller, Decision, TICK};

@@ -236,7 +236,9 @@ impl Host {
 /// A leader's message to start an election at once, as in a transfer of leadership.
 pub(crate) fn campaign_now(from: ReplicaId, to: ReplicaId, term: u64, disks: (u64, u64)) -> Packet {
     let message = Message {
-        msg_type: MessageType::MsgTimeoutNow as i32, from: from.0, to: to.0,
+        msg_type: MessageType::MsgTimeoutNow as i32,
+        from: from.0,
+        to: to.0,
         term,
         ..Message::default()
     };

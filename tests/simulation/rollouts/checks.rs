@@ -127,8 +127,7 @@ impl RolloutLedger {
 
     /// Records the term in which a leader decided on a move.
     pub(super) fn decided(&mut self, term: u64, seen: Registry, command: &MoveRollout) {
-        self.decisions
-            .insert((command.id, command.at, term), seen);
+        self.decisions.insert((command.id, command.at, term), seen);
     }
 
     /// Describes a rollout that has not ended, and has no lasting reason to be held.

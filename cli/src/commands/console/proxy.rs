@@ -119,7 +119,10 @@ impl Proxy {
 
 async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
     if let Err(reason) = check_host(&request, &[]).and_then(|()| check_origin(&request)) {
-        return error_response(&CliError::new(ErrorReason::PermissionDenied, reason.to_string()));
+        return error_response(&CliError::new(
+            ErrorReason::PermissionDenied,
+            reason.to_string(),
+        ));
     }
     if let Some(response) = proxy.log_in(request.uri()) {
         return response;

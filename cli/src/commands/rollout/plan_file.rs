@@ -52,7 +52,7 @@ impl PlanFileArgs {
 }
 
 fn invalid(path: &Path, problem: &dyn Error) -> CliError {
-let problem = problem.to_string();
+    let problem = problem.to_string();
     let message = format!("--plan {}: {}", path.display(), problem.trim_end());
     CliError::new(ErrorReason::InvalidArgument, message)
 }
@@ -67,7 +67,10 @@ fn parse(text: &str) -> Result<Plan, PlanError> {
     let mut flags = Vec::new();
     for (key, value) in &table {
         if !keys.contains(key) {
-            return Err(PlanError::UnknownKey { key: key.clone(), keys });
+            return Err(PlanError::UnknownKey {
+                key: key.clone(),
+                keys,
+            });
         }
         let values = value
             .as_array()
@@ -82,9 +85,9 @@ fn parse(text: &str) -> Result<Plan, PlanError> {
 
 /// The first line of clap's error. The rest is command-line advice that doesn't apply to a file.
 fn first_line(error: &clap::Error) -> String {
-let text = error.to_string();
-let first = text.lines().next().unwrap_or_default();
-first.trim_start_matches("error: ").to_owned()
+    let text = error.to_string();
+    let first = text.lines().next().unwrap_or_default();
+    first.trim_start_matches("error: ").to_owned()
 }
 
 fn flag(key: &str, value: &Value) -> Result<Option<String>, PlanError> {
@@ -95,6 +98,9 @@ fn flag(key: &str, value: &Value) -> Result<Option<String>, PlanError> {
         Value::String(text) => Ok(Some(format!("--{name}={text}"))),
         Value::Integer(number) => Ok(Some(format!("--{name}={number}"))),
         Value::Float(number) => Ok(Some(format!("--{name}={number}"))),
-        other => Err(PlanError::WrongType { key: key.to_owned(), found: other.type_str() }),
+        other => Err(PlanError::WrongType {
+            key: key.to_owned(),
+            found: other.type_str(),
+        }),
     }
 }

@@ -42,10 +42,14 @@ impl Address {
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let is_ip = host.parse::<IpAddr>().is_ok();
         if host.is_empty() || !(is_ip || host.bytes().all(is_name)) {
-            return Err(AddressError::InvalidHost { host: host.to_owned() });
+            return Err(AddressError::InvalidHost {
+                host: host.to_owned(),
+            });
         }
         if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-            return Err(AddressError::Unspecified { host: host.to_owned() });
+            return Err(AddressError::Unspecified {
+                host: host.to_owned(),
+            });
         }
 
         let host = host.to_owned();
@@ -63,7 +67,9 @@ impl Address {
         {
             return Self::new(host, port);
         }
-        Err(AddressError::Syntax { text: text.to_owned() })
+        Err(AddressError::Syntax {
+            text: text.to_owned(),
+        })
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -114,7 +120,12 @@ mod tests {
         assert!(new("web-1", 0).unwrap_err().to_string().contains("65535"));
         assert!(new("", 80).is_err());
         assert!(new("a b", 80).is_err());
-        assert!(new("0.0.0.0", 80).unwrap_err().to_string().contains("cannot connect"));
+        assert!(
+            new("0.0.0.0", 80)
+                .unwrap_err()
+                .to_string()
+                .contains("cannot connect")
+        );
         let parse = |text| Address::parse(text).map(|address| address.to_string());
         assert_eq!(parse("[::1]:80").as_deref(), Ok("[::1]:80"));
         assert_eq!(parse("web-1.example:80").as_deref(), Ok("web-1.example:80"));

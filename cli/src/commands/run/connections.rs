@@ -79,9 +79,7 @@ fn owner_in(tables: &str, client: SocketAddr, server: SocketAddr) -> Option<u32>
 }
 
 async fn read_tables() -> Result<String, CountError> {
-    let ipv4 = read_to_string(IPV4_TABLE)
-        .await
-        .map_err(CountError::Read)?;
+    let ipv4 = read_to_string(IPV4_TABLE).await.map_err(CountError::Read)?;
     // The file does not exist on a machine without IPv6.
     Ok(ipv4 + &read_to_string(IPV6_TABLE).await.unwrap_or_default())
 }

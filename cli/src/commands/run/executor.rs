@@ -262,7 +262,7 @@ impl Executor {
         let task = tokio::spawn(async move {
             let result = run_checks(&checks, timeout, &results_tx).await;
             let result = result.map_err(|error| error.to_string());
-let _ = results_tx.send(Input::Checked(result)).await;
+            let _ = results_tx.send(Input::Checked(result)).await;
         });
         self.check_task = Some(AbortOnDropHandle::new(task));
     }
@@ -277,7 +277,7 @@ let _ = results_tx.send(Input::Checked(result)).await;
             sleep(after).await;
             let result = connections::count(&address, port).await;
             let result = result.map_err(|error| error.to_string());
-let _ = results_tx.send(Input::ConnectionsCounted(result)).await;
+            let _ = results_tx.send(Input::ConnectionsCounted(result)).await;
         });
         self.check_task = Some(AbortOnDropHandle::new(task));
     }

@@ -78,7 +78,10 @@ struct Connection {
 /// An invalid value of `--check`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("--check {text:?}: {cause}; {SYNTAX_HELP}")]
-pub(crate) struct InvalidCheck { text: String, cause: SyntaxError }
+pub(crate) struct InvalidCheck {
+    text: String,
+    cause: SyntaxError,
+}
 
 /// What's wrong with a check's URL.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -98,7 +101,10 @@ enum SyntaxError {
 /// A health check that didn't pass.
 #[derive(Debug, thiserror::Error)]
 #[error("{check}: {source}")]
-pub(crate) struct CheckFailed { check: Box<Check>, source: ProbeError }
+pub(crate) struct CheckFailed {
+    check: Box<Check>,
+    source: ProbeError,
+}
 
 /// Why a probe failed.
 #[derive(Debug, thiserror::Error)]
@@ -170,7 +176,12 @@ impl Check {
         registered: &str,
         credentials: Option<&Credentials>,
     ) -> Result<Self, InvalidCheck> {
-        let invalid = |cause| Err(InvalidCheck { text: text.to_owned(), cause });
+        let invalid = |cause| {
+            Err(InvalidCheck {
+                text: text.to_owned(),
+                cause,
+            })
+        };
         let url = match text {
             "tcp" | "grpc" => format!("{text}://{registered}"),
             _ if !text.starts_with('/') => text.to_owned(),
@@ -243,7 +254,10 @@ impl Check {
             Ok(result) => result,
             Err(_) => Err(ProbeError::Timeout(probe_timeout)),
         };
-        result.map_err(|source| CheckFailed { check: Box::new(self.clone()), source })
+        result.map_err(|source| CheckFailed {
+            check: Box::new(self.clone()),
+            source,
+        })
     }
 
     async fn exchange(&self) -> Result<Option<Certificate>, ProbeError> {

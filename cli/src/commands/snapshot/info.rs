@@ -67,7 +67,11 @@ impl SnapshotInfo {
         Self {
             commit_index: Some(directory.commit),
             snapshot_index: Some(directory.snapshot.index),
-            ..Self::state(path, &directory.header(Timestamp::UNIX_EPOCH), &directory.state)
+            ..Self::state(
+                path,
+                &directory.header(Timestamp::UNIX_EPOCH),
+                &directory.state,
+            )
         }
         .with_damage(directory.damage.as_ref())
     }
@@ -91,7 +95,8 @@ impl SnapshotInfo {
             SnapshotFileSource::Unspecified => "unknown",
         };
 
-        let members = state.membership.iter().map(|(id, member)| Member { id: id.0,
+        let members = state.membership.iter().map(|(id, member)| Member {
+            id: id.0,
             address: member.address.clone(),
         });
         let counts = summarize(&state.registry);

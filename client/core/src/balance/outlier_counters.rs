@@ -45,7 +45,12 @@ impl OutlierCounters {
                 let consecutive = self.consecutive_failures.fetch_add(1, Ordering::Relaxed) + 1;
                 consecutive == self.failure_limit.load(Ordering::Relaxed)
             }
-            Outcome::ConnectionLost | Outcome::Overloaded | Outcome::Canceled | Outcome::Abandoned | Outcome::UploadFailed | Outcome::NotSent => false,
+            Outcome::ConnectionLost
+            | Outcome::Overloaded
+            | Outcome::Canceled
+            | Outcome::Abandoned
+            | Outcome::UploadFailed
+            | Outcome::NotSent => false,
         }
     }
 

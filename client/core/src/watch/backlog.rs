@@ -124,8 +124,7 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
         merged.policy = policy.or(merged.policy);
         merged.canary = canary.or(merged.canary.take());
         merged.route_revision = route_revision.max(merged.route_revision);
-        merged.address_reuse_revision = address_reuse_revision
-            .max(merged.address_reuse_revision);
+        merged.address_reuse_revision = address_reuse_revision.max(merged.address_reuse_revision);
 
         // A delta first removes groups. Then it sets the others, in their order.
         merged

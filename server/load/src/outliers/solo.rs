@@ -91,8 +91,7 @@ impl SoloTracker {
     pub(crate) fn expire(&mut self, retained: &RangeInclusive<Timestamp>) {
         self.streaks
             .retain(|_, streak| retained.contains(&streak.end));
-        self.until
-            .retain(|_, end| retained.contains(end));
+        self.until.retain(|_, end| retained.contains(end));
     }
 
     pub(crate) fn ages(&self, now: Timestamp) -> SoloAges {

@@ -211,7 +211,9 @@ impl Service {
         findings(Evidence {
             view: &service.view().unwrap(),
             recent: &recent,
-            long: &self.recent_history.windows(service, Timestamp::from_secs(self.now)),
+            long: &self
+                .recent_history
+                .windows(service, Timestamp::from_secs(self.now)),
             is_settled: self.now > self.changed_at + LOAD_WINDOW.as_secs(),
             firing: &self.firing,
         })

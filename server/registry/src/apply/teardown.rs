@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::selection::{Selection, check_named_group, select};
-use crate::model::timestamp::saturating_millis;
 use crate::apply::expire_leases::dedup_service_events;
 use crate::apply::routing::check_expected_revision;
 use crate::model::command::{Change, Teardown};
@@ -25,6 +24,7 @@ use crate::model::revision::Position;
 use crate::model::service::{NewRoute, Service};
 use crate::model::source::Origin;
 use crate::model::state::Registry;
+use crate::model::timestamp::saturating_millis;
 
 /// The maximum number of workloads that a warning lists.
 const WORKLOADS_LISTED_MAX: usize = 5;

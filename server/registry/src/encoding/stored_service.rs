@@ -156,7 +156,11 @@ pub enum Inconsistency {
     #[error("instance {id} has no group {group}")]
     MissingGroup { id: InstanceId, group: GroupName },
     #[error("group {name} has {found} instances, not {claimed}")]
-    InstanceCount { name: GroupName, found: u32, claimed: u32 },
+    InstanceCount {
+        name: GroupName,
+        found: u32,
+        claimed: u32,
+    },
     #[error("the order of buckets of a route differs from its groups")]
     BucketOrder,
     #[error("group {name} has a rule and cannot take its calls")]
@@ -166,7 +170,11 @@ pub enum Inconsistency {
     #[error("there is no group {name} for its weight")]
     MissingWeightedGroup { name: GroupName },
     #[error("it has {count} {description}, more than {max}")]
-    OverLimit { description: &'static str, count: usize, max: usize },
+    OverLimit {
+        description: &'static str,
+        count: usize,
+        max: usize,
+    },
     #[error("its route has no history")]
     MissingHistory,
 }
@@ -190,7 +198,10 @@ impl TryFrom<StoredService> for Service {
                 .get(instance.attributes as usize)
                 .ok_or_else(|| Inconsistency::MissingAttributes { id: id.clone() })?;
             if !service.groups.contains_key(&attributes.group) {
-                return Err(Inconsistency::MissingGroup { id, group: attributes.group.clone() });
+                return Err(Inconsistency::MissingGroup {
+                    id,
+                    group: attributes.group.clone(),
+                });
             }
 
             let instance = instance.restore(Arc::clone(attributes));
@@ -228,7 +239,11 @@ fn check_groups(service: &Service) -> Result<(), Inconsistency> {
         if found != group.instances {
             let name = group.name.clone();
             let claimed = group.instances;
-            return Err(Inconsistency::InstanceCount { name , found , claimed });
+            return Err(Inconsistency::InstanceCount {
+                name,
+                found,
+                claimed,
+            });
         }
     }
 
@@ -271,7 +286,11 @@ fn check_limits(service: &Service) -> Result<(), Inconsistency> {
     ];
     for (description, count, max) in limits {
         if count > max {
-            return Err(Inconsistency::OverLimit { description , count , max });
+            return Err(Inconsistency::OverLimit {
+                description,
+                count,
+                max,
+            });
         }
     }
 

@@ -285,7 +285,11 @@ impl Service {
 
     /// Removes an instance. Keeps its group, even if the group has no instances
     /// left.
-    pub(crate) fn remove_instance(&mut self, id: &InstanceId, at: Timestamp) -> Option<Arc<Instance>> {
+    pub(crate) fn remove_instance(
+        &mut self,
+        id: &InstanceId,
+        at: Timestamp,
+    ) -> Option<Arc<Instance>> {
         let instance = self.instances.remove(id)?;
         if let Some(group) = self.groups.get_mut(instance.group()) {
             group.instances -= 1;

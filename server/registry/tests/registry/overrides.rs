@@ -116,7 +116,11 @@ fn drain_lasts_while_the_instance_is_away() {
 fn end_of_a_drain_does_not_end_a_newer_one() {
     let mut world = World::with(&[("v1", 2)]);
     world
-        .apply(&adjust("s", "v1-0", Adjustment::Drain(Some(Duration::from_secs(1)))))
+        .apply(&adjust(
+            "s",
+            "v1-0",
+            Adjustment::Drain(Some(Duration::from_secs(1))),
+        ))
         .unwrap();
     let undrain = |world: &World, id| {
         let at = change().at;

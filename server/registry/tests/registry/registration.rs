@@ -500,7 +500,11 @@ fn reported_route_counts_only_shortly_after_the_first_registration() {
         let Command::Register(mut late) = register_with_route("v1", "a", reported) else {
             panic!("not a registration");
         };
-        late.at = Timestamp::from_millis(late.at.as_millis().saturating_add_signed(minutes * MINUTE_MS));
+        late.at = Timestamp::from_millis(
+            late.at
+                .as_millis()
+                .saturating_add_signed(minutes * MINUTE_MS),
+        );
         world.apply(&Command::Register(late)).unwrap();
         assert_eq!(world.weights("s"), "v2=10000", "after {minutes} minutes");
     }
@@ -522,5 +526,8 @@ fn instance_that_restarts_is_not_ready_since_its_first_start() {
         .unwrap()
         .instance(&instance("a"))
         .unwrap();
-    assert_eq!(stored.not_ready.as_ref().unwrap().since, Timestamp::from_millis(1));
+    assert_eq!(
+        stored.not_ready.as_ref().unwrap().since,
+        Timestamp::from_millis(1)
+    );
 }

@@ -422,6 +422,9 @@ fn history_is_bounded() {
             .unwrap();
     }
     let found = world.registry.service(&service("s")).unwrap();
-    let times: Vec<u64> = found.history().map(|change| change.at.as_millis()).collect();
+    let times: Vec<u64> = found
+        .history()
+        .map(|change| change.at.as_millis())
+        .collect();
     assert_eq!((times.len(), times[0], times[99]), (100, 149, 50));
 }

@@ -291,7 +291,9 @@ fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source(
     for mut world in [World::default(), second] {
         let mut report = report.clone();
         let found = world.registry.service(&service("s"));
-        report.at = found.map_or(Timestamp::UNIX_EPOCH, |found| found.history().next().unwrap().at);
+        report.at = found.map_or(Timestamp::UNIX_EPOCH, |found| {
+            found.history().next().unwrap().at
+        });
         assert_eq!(world.send(report).1, ["t"]);
         assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE v3:ROLLED_BACK");
         assert_eq!(world.status("s", "a"), Some(Status::Draining));

@@ -1,13 +1,13 @@
 //! Drives the judge of one rollout, interval by interval, and records what the rollout does.
 
 use prost::Message as _;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, RequestTotals, ServiceLoadTotals};
 use trimtab_registry::command::{Change, Command, MoveRollout};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::{Move, NotificationKind, Plan, Rollout, State};
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::Analyzer;

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_load::causes::AlarmsByService;
 use trimtab_load::dependencies::{Dependencies, Requests, Source};
 use trimtab_load::history::History;
@@ -14,6 +13,7 @@ use trimtab_proto::latency::{BUCKETS, bucket};
 use trimtab_proto::v1::{MethodRequests, RequestCount, SignalResult};
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Status;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::reason::Reason;
 use trimtab_rollout::{Controller, Decision, stored_checkpoint};

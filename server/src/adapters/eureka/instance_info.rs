@@ -126,8 +126,9 @@ impl InstanceInfo {
             serde_json::from_slice(body).map_err(BodyError::Json)?
         };
 
-        let Envelope { instance } = serde_path_to_error::deserialize(document).map_err(BodyError::Field)?;
-Ok(instance)
+        let Envelope { instance } =
+            serde_path_to_error::deserialize(document).map_err(BodyError::Field)?;
+        Ok(instance)
     }
 
     /// Older clients send no id. Eureka then uses the host.

@@ -56,7 +56,9 @@ fn age(components: &Components) -> Duration {
         .map(|change| change.at)
         .min();
 
-    let age = oldest.map_or(Duration::ZERO, |at| wall_clock::now().saturating_duration_since(at));
+    let age = oldest.map_or(Duration::ZERO, |at| {
+        wall_clock::now().saturating_duration_since(at)
+    });
     match components.cluster.settles_at {
         // The history is that of the snapshot.
         Some(_) => age.min(components.cluster.started.elapsed()),

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::install_snapshot_request::Part;
 use trimtab_proto::internal::v1::peer_server::Peer;
@@ -21,6 +20,7 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::limits::ANALYZED_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::api::Components;
 use crate::auth::client_connection::ClientConnection;

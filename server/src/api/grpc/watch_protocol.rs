@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
-use trimtab_registry::replica::ReplicaId;
 use tracing::debug;
 use trimtab_load::dependencies::Source;
 use trimtab_load::load::parse_target_group;
@@ -21,6 +20,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::printable::sanitize_client_name;
 use trimtab_registry::rejection::Invalid;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_tls::Identity;
 
 use crate::auth::client_connection::ClientConnection;

@@ -216,7 +216,9 @@ pub(crate) async fn load(
     };
 
     require_service(&components, &service)?;
-    Ok(Json(components.monitor.load_history(&service, after.into())))
+    Ok(Json(
+        components.monitor.load_history(&service, after.into()),
+    ))
 }
 
 pub(crate) async fn timeline(

@@ -95,7 +95,8 @@ async fn guard(
     request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
-    same_origin::check_origin(&request).map_err(|error| Status::permission_denied(error.to_string()))?;
+    same_origin::check_origin(&request)
+        .map_err(|error| Status::permission_denied(error.to_string()))?;
 
     let possibly_stale = components.cluster.possibly_stale();
     let mut response = next.run(request).await;

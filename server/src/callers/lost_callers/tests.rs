@@ -33,7 +33,11 @@ fn running(run: u64, clients: u32, xds: u32) -> PollResult {
 
 /// A poll with these answers of replica 1 and 2. Only replica 1 is in the quorum.
 fn poll(lost: &mut LostCallers, now: u64, local: PollResult, other: PollResult) {
-    lost.update(at(now), [(ReplicaId(1), local), (ReplicaId(2), other)].into(), &[ReplicaId(1)].into());
+    lost.update(
+        at(now),
+        [(ReplicaId(1), local), (ReplicaId(2), other)].into(),
+        &[ReplicaId(1)].into(),
+    );
 }
 
 /// Replica 1 has one caller of each kind, and replica 2 has two. Then replica 2 gives this answer
@@ -122,7 +126,11 @@ fn kill_of_a_hung_replica_ends_the_long_wait() {
 #[test]
 fn removal_of_a_hung_replica_does_not_end_it() {
     let mut lost = after(PollResult::Unresponsive);
-    lost.update(at(30), [(ReplicaId(1), running(1, 3, 1))].into(), &[ReplicaId(1)].into());
+    lost.update(
+        at(30),
+        [(ReplicaId(1), running(1, 3, 1))].into(),
+        &[ReplicaId(1)].into(),
+    );
     assert_eq!(complete_at(&lost, 30, counts(3, 1)), Some(430));
 }
 
@@ -148,7 +156,10 @@ fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
     for quorum in [BTreeSet::from([1, 2].map(ReplicaId)), BTreeSet::new()] {
         let mut lost = after(PollResult::Unresponsive);
         for now in 11..=1_000 {
-            let results = [(ReplicaId(1), running(1, 1, 1)), (ReplicaId(2), PollResult::Unresponsive)];
+            let results = [
+                (ReplicaId(1), running(1, 1, 1)),
+                (ReplicaId(2), PollResult::Unresponsive),
+            ];
             lost.update(at(now), results.into(), &quorum);
         }
         assert_eq!(complete_at(&lost, 1_000, counts(3, 3)), Some(1_008));
@@ -159,7 +170,10 @@ fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
 #[test]
 fn election_does_not_revive_an_old_loss() {
     let mut lost = after(PollResult::Stopped);
-    let results = [(ReplicaId(1), running(1, 1, 1)), (ReplicaId(2), PollResult::Stopped)];
+    let results = [
+        (ReplicaId(1), running(1, 1, 1)),
+        (ReplicaId(2), PollResult::Stopped),
+    ];
     lost.update(at(500), results.into(), &BTreeSet::new());
     assert_eq!(complete_at(&lost, 500, counts(1, 1)), Some(508));
 }
@@ -168,8 +182,13 @@ fn election_does_not_revive_an_old_loss() {
 fn restart_keeps_own_callers_and_those_of_a_hung_replica() {
     let mut before = LostCallers::new(ReplicaId(1));
     poll(&mut before, 9, running(1, 1, 1), running(2, 2, 2));
-    let mut lost = LostCallers::after_restart(ReplicaId(1), before.losses_to_persist(at(9), &counts(1, 1)));
-    lost.update(at(60), [(ReplicaId(1), running(3, 0, 0))].into(), &BTreeSet::new());
+    let mut lost =
+        LostCallers::after_restart(ReplicaId(1), before.losses_to_persist(at(9), &counts(1, 1)));
+    lost.update(
+        at(60),
+        [(ReplicaId(1), running(3, 0, 0))].into(),
+        &BTreeSet::new(),
+    );
     assert_eq!(complete_at(&lost, 60, counts(3, 2)), Some(210));
     assert_eq!(complete_at(&lost, 60, counts(3, 3)), Some(68));
 

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use tonic::Status;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{ReadmitReplicaRequest, ReadmitReplicaResponse};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::text::Identity;
 
 use super::{change, identify_new_replica, members};
@@ -50,7 +50,8 @@ pub(super) async fn readmit(
     }
     Ok(ReadmitReplicaResponse {
         changed,
-        members: members(&cluster), id: request.id,
+        members: members(&cluster),
+        id: request.id,
     })
 }
 

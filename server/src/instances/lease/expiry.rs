@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{Command, ExpireLeases, Expiry};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{LeaseKey, Ttl};
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use super::LeaseSettings;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{ServiceName, Zone};
+use trimtab_registry::replica::ReplicaId;
 
 use super::LeaseSettings;
 use super::clock::LeaseTime;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::ForwardKeepalivesRequest;
 use trimtab_registry::instance::LeaseKey;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::convert;
 use crate::instances::lease::lessor_task::LessorTask;

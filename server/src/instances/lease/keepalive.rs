@@ -8,10 +8,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tracing::{debug, warn};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use crate::instances::lease::forward::{ForwardRequest, ForwardSender};

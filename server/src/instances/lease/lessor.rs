@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::Command;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::LeaseKey;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use super::expiry::LEASES_PER_COMMAND_MAX;

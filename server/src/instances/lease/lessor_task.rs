@@ -9,11 +9,11 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::{Level, debug, enabled, info, warn};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{Command, ExpireLeases};
 use trimtab_registry::event::{Event, InstanceChange, InstanceChangeKind};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::instances::lease::mass_expiry_guard::{MassExpiry, Scope};
 use crate::instances::lease::pause_detector::PauseDetector;

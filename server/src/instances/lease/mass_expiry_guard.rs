@@ -4,8 +4,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::{ServiceName, Zone};
+use trimtab_registry::replica::ReplicaId;
 
 use super::LeaseSettings;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::name::Zone;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 
 use super::LeaseSettings;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::command::{
     Command, Deregister, ExpireLeases, Register, RegisterBatch, SetStatus,
 };
@@ -12,6 +11,7 @@ use trimtab_registry::instance::{
 };
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::outcome::Outcome;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
@@ -301,7 +301,9 @@ fn new_leader_ignores_broken_streams_of_leases_without_keepalives() {
     let keys = std::slice::from_ref(&key);
     leader.leases.renew(leader.now, ReplicaId(1), keys);
     leader.leases.become_leader(leader.now, TERM);
-    leader.leases.on_stream_closed(leader.now, ReplicaId(2), keys);
+    leader
+        .leases
+        .on_stream_closed(leader.now, ReplicaId(2), keys);
     leader.advance(Duration::from_millis(500));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));
@@ -328,12 +330,16 @@ fn broken_stream_is_ignored_after_the_lease_moved_to_another_replica() {
     let keys = std::slice::from_ref(&key);
     leader.leases.renew(leader.now, ReplicaId(1), keys);
     leader.leases.renew(leader.now, ReplicaId(2), keys);
-    leader.leases.on_stream_closed(leader.now, ReplicaId(1), keys);
+    leader
+        .leases
+        .on_stream_closed(leader.now, ReplicaId(1), keys);
     leader.advance(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Ready));
 
-    leader.leases.on_stream_closed(leader.now, ReplicaId(2), keys);
+    leader
+        .leases
+        .on_stream_closed(leader.now, ReplicaId(2), keys);
     leader.advance(Duration::from_secs(1));
     leader.settle();
     assert_eq!(leader.status(&key), Some(Status::Suspect));

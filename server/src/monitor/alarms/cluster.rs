@@ -1,8 +1,8 @@
 //! Alarms that follow from the status of the replicas (pure).
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::duration;
 use trimtab_proto::v1::{Alarm, AlarmKind, ReplicaRole, ReplicaStatus};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::timestamp::Timestamp;
 
 use super::replica::near_quota;

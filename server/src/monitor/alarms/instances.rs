@@ -108,6 +108,9 @@ mod tests {
         assert_eq!(raised.since.map(|since| since.seconds), Some(60));
         assert_eq!(alarm(group(800, 0)), None);
         assert_eq!(alarm(group(300, 2)), None);
-        assert_eq!(lost_capacity(&[group(300, 0)], None, Timestamp::UNIX_EPOCH), None);
+        assert_eq!(
+            lost_capacity(&[group(300, 0)], None, Timestamp::UNIX_EPOCH),
+            None
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Alarms about replicas and instances of another cluster that are connected to this replica.
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::replica::ReplicaId;
 
 use super::replica_alarm;
 use crate::monitor::Monitor;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::printable::quoted;
+use trimtab_registry::replica::ReplicaId;
 
 use super::{alarm, certificates, command, other_clusters, replica_alarm};
 use crate::cluster::size_quota::QUOTA_BYTES;

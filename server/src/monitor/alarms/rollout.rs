@@ -17,7 +17,11 @@ use crate::convert;
 const CHECK_GRACE: Duration = Duration::from_secs(5);
 
 /// The alarms of a live rollout that concern one of its services.
-pub(in crate::monitor) fn alarms(rollout: &Rollout, service: &Service, now: Timestamp) -> Vec<Alarm> {
+pub(in crate::monitor) fn alarms(
+    rollout: &Rollout,
+    service: &Service,
+    now: Timestamp,
+) -> Vec<Alarm> {
     let Some(canary) = rollout.canary(service.name()) else {
         return Vec::new();
     };

@@ -125,11 +125,7 @@ fn add_lost_instances(
     for group in groups {
         alarms.extend(instances::suspect(view, group));
     }
-    alarms.extend(instances::lost_capacity(
-        groups,
-        details.loss,
-        details.now,
-    ));
+    alarms.extend(instances::lost_capacity(groups, details.loss, details.now));
 }
 
 /// Corrects the other alarms of a service whose calls fail.

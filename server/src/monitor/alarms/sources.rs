@@ -17,7 +17,8 @@ use super::{action, alarm, command, since};
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
 pub(in crate::monitor) fn is_stale(source: &SourceStatus) -> bool {
-    source.stale_for() >= Some(STALE_AFTER) || stale_alarms(source, Timestamp::UNIX_EPOCH).next().is_some()
+    source.stale_for() >= Some(STALE_AFTER)
+        || stale_alarms(source, Timestamp::UNIX_EPOCH).next().is_some()
 }
 
 /// Whether a source is a link. A silent link gets no alarm here, because each service that allows

@@ -45,9 +45,7 @@ pub(in crate::monitor) fn add(
 
     let callers: Vec<&CallerAck> = facts.callers.callers_of(&view.service).collect();
     description.unsupported = unsupported_settings::list(&view.route, &callers);
-    description
-        .unreachable_replicas
-        = facts.acks.unreachable.iter().map(|id| id.0).collect();
+    description.unreachable_replicas = facts.acks.unreachable.iter().map(|id| id.0).collect();
 
     let lagging = lagging_callers::list(&facts.acks, &details.stored.changes);
     description.lagging_callers = lagging_callers::messages(&lagging);

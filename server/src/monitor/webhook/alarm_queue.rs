@@ -218,18 +218,16 @@ impl AlarmQueue {
 
         // The cause may be about to be sent, so the symptom waits for that decision.
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
-        if oldest.any(|other| {
-            is_cause(&other.alarm) && status_at.abs_diff(other.at) < SYMPTOM_GRACE
-        }) {
+        if oldest
+            .any(|other| is_cause(&other.alarm) && status_at.abs_diff(other.at) < SYMPTOM_GRACE)
+        {
             return Decision::Wait;
         }
 
         // The cause has ended, was never sent, or is not named any more. A symptom that was left
         // out gets some time to end too, before it is sent as an alarm of its own.
         match self.suppressed.get(subject) {
-            Some(covered) if status_at.abs_diff(*covered) < SYMPTOM_GRACE => {
-                Decision::Suppress
-            }
+            Some(covered) if status_at.abs_diff(*covered) < SYMPTOM_GRACE => Decision::Suppress,
             _ => Decision::Send,
         }
     }
@@ -307,7 +305,11 @@ mod tests {
     }
 
     fn texts(queue: &mut AlarmQueue, status_ms: u64, current: &[Alarm]) -> Vec<String> {
-        let events = queue.pop_due(Timestamp::from_millis(status_ms), current.iter(), &BTreeSet::new());
+        let events = queue.pop_due(
+            Timestamp::from_millis(status_ms),
+            current.iter(),
+            &BTreeSet::new(),
+        );
         events.into_iter().map(|event| event.message.text).collect()
     }
 

@@ -38,6 +38,8 @@ impl Monitor {
         })?;
 
         sender.clear_last_drop();
-        Ok(TestWebhookResponse { replica_id: replica_id.0 })
+        Ok(TestWebhookResponse {
+            replica_id: replica_id.0,
+        })
     }
 }

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 use tracing::warn;
+use trimtab_registry::replica::ReplicaId;
 
 use crate::cluster::Cluster;
 use crate::monitor::alarms::other_clusters;
@@ -35,8 +35,14 @@ pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
 
         let others = addresses.iter().filter(|address| !known.contains(address));
         let requests = others.map(|address| async move {
-            let response =
-                identify_at(&local.dialer, address, ReplicaId::NONE, local.id, local.contact.disk_id).await;
+            let response = identify_at(
+                &local.dialer,
+                address,
+                ReplicaId::NONE,
+                local.id,
+                local.contact.disk_id,
+            )
+            .await;
             let cluster_id = response.ok()?.cluster_id;
             let is_other_cluster = cluster_id != 0 && cluster_id != local.cluster_id;
             is_other_cluster.then(|| OtherPeer {

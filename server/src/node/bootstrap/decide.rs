@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{IdentifyResponse, Voter};
+use trimtab_registry::replica::ReplicaId;
 
 use super::error::BootstrapError;
 use crate::auth::tls_settings::Dialer;
@@ -101,7 +101,8 @@ pub(super) fn decide_new_cluster(
 
 /// The addresses of a member and of the other voters, without this replica.
 pub(super) fn member_addresses(member: &OtherMember, voters: Vec<Voter>) -> Vec<String> {
-    let is_other = |voter: &Voter| ![member.id, member.receiver].contains(&ReplicaId(voter.replica_id));
+    let is_other =
+        |voter: &Voter| ![member.id, member.receiver].contains(&ReplicaId(voter.replica_id));
     let others = voters
         .into_iter()
         .filter(is_other)
@@ -129,7 +130,12 @@ fn initial_member_mismatch(
         return None;
     }
 
-    let initial_members: Vec<_> = response.initial_members.iter().copied().map(ReplicaId).collect();
+    let initial_members: Vec<_> = response
+        .initial_members
+        .iter()
+        .copied()
+        .map(ReplicaId)
+        .collect();
     if initial_members.iter().eq(addresses.keys()) {
         return None;
     }
@@ -237,7 +243,9 @@ mod tests {
     }
 
     fn addresses() -> BTreeMap<ReplicaId, String> {
-        (1..=3).map(|id| (ReplicaId(id), format!("a:{id}"))).collect()
+        (1..=3)
+            .map(|id| (ReplicaId(id), format!("a:{id}")))
+            .collect()
     }
 
     fn fresh(id: u64) -> IdentifyResponse {

@@ -90,7 +90,8 @@ impl StoppedReplica {
         let mut state =
             decode_state(&saved.snapshot.data).map_err(|error| unusable(error.to_string()))?;
         let snapshot = state.registry.applied();
-        apply_log(&mut state.registry, saved.entries).map_err(|error| unusable(error.to_string()))?;
+        apply_log(&mut state.registry, saved.entries)
+            .map_err(|error| unusable(error.to_string()))?;
 
         Ok(Self {
             identity,
@@ -131,7 +132,10 @@ impl StoppedReplica {
 
 #[derive(Debug, thiserror::Error)]
 #[error("log entry {index} cannot be applied: {source}")]
-struct ApplyError { index: u64, source: EntryError }
+struct ApplyError {
+    index: u64,
+    source: EntryError,
+}
 
 /// Applies the log entries that the registry does not have. Returns an error for an entry that
 /// cannot be applied.
@@ -146,8 +150,10 @@ fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), ApplyEr
         }
 
         // Changes of members are skipped, because a new cluster does not use the old members.
-        let command = entry_command(&entry)
-            .map_err(|source| ApplyError { index: at.index, source })?;
+        let command = entry_command(&entry).map_err(|source| ApplyError {
+            index: at.index,
+            source,
+        })?;
         let Some(command) = command else {
             registry.skip(at);
             continue;

@@ -39,8 +39,8 @@ pub enum FormatError {
     Version { found: u32 },
     #[error("its header is invalid: {0}")]
     Header(prost::DecodeError),
-#[error("its header is invalid: it claims {0} bytes")]
-HeaderLength(usize),
+    #[error("its header is invalid: it claims {0} bytes")]
+    HeaderLength(usize),
 }
 
 /// Encodes a file as chunks of at most [`CHUNK_BYTES`], without copying the state.
@@ -91,8 +91,8 @@ pub fn decode(file: &Bytes) -> Result<(SnapshotFileHeader, Bytes), FormatError> 
     if header_length > content.len() {
         return Err(FormatError::HeaderLength(header_length));
     }
-    let header = SnapshotFileHeader::decode(content.split_to(header_length))
-        .map_err(FormatError::Header)?;
+    let header =
+        SnapshotFileHeader::decode(content.split_to(header_length)).map_err(FormatError::Header)?;
     Ok((header, content))
 }
 

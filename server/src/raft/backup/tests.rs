@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 use tempfile::TempDir;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
 use trimtab_registry::cluster_version::SUPPORTED;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
@@ -174,7 +174,10 @@ fn uncommitted_entries_are_read_too() {
         (7 + REVISION_BUMP + 1, 2)
     );
     assert_eq!(summarize(&read.state.registry).instances, 2);
-    assert_eq!(read.header(Timestamp::UNIX_EPOCH).source(), SnapshotFileSource::Directory);
+    assert_eq!(
+        read.header(Timestamp::UNIX_EPOCH).source(),
+        SnapshotFileSource::Directory
+    );
 }
 
 #[test]

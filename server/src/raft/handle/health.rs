@@ -4,10 +4,10 @@
 use std::future::pending;
 use std::time::Duration;
 
-use trimtab_registry::replica::ReplicaId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
+use trimtab_registry::replica::ReplicaId;
 
 use super::Handle;
 use crate::raft::health::Health;
@@ -104,7 +104,12 @@ impl Handle {
         let table = table.borrow();
         table
             .values()
-            .filter_map(|peer| Some((peer.last_response_at, ReplicaId(peer.last.leader_if_current?))))
+            .filter_map(|peer| {
+                Some((
+                    peer.last_response_at,
+                    ReplicaId(peer.last.leader_if_current?),
+                ))
+            })
             .filter(|(_, leader)| *leader != self.id())
             .max()
     }
@@ -115,7 +120,8 @@ impl Handle {
             same if same == before.serving => {}
             Serving::Yes => info!("this replica serves clients again"),
             Serving::No { leader } => {
-                warn!(leader = leader.0,
+                warn!(
+                    leader = leader.0,
                     "this replica is behind, and sends its clients to the others"
                 );
             }

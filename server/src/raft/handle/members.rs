@@ -1,8 +1,8 @@
 //! Changes members and transfers the leadership.
 
-use trimtab_registry::replica::ReplicaId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
+use trimtab_registry::replica::ReplicaId;
 
 use super::super::error::ProposeError;
 use super::super::membership::Record;
@@ -54,7 +54,10 @@ impl Handle {
     }
 
     /// Transfers the leadership to `to`, or to any other voter. Returns the new leader.
-    pub async fn transfer_leadership(&self, to: Option<ReplicaId>) -> Result<ReplicaId, LeaderTransferError> {
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<ReplicaId>,
+    ) -> Result<ReplicaId, LeaderTransferError> {
         let (reply, response) = oneshot::channel();
         self.queue(Input::TransferLeadership(to, reply), Priority::High)
             .map_err(|_| LeaderTransferError::NotLeader)?;

@@ -8,9 +8,9 @@
 //! answers, and the unknown sender counts. Otherwise the replica could never return, and a cluster
 //! that needs its vote would have no leader.
 
-use trimtab_registry::replica::ReplicaId;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use trimtab_registry::replica::ReplicaId;
 
 use super::super::message::MessageError;
 use super::Handle;

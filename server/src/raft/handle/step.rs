@@ -6,8 +6,8 @@ use std::sync::mpsc::TrySendError;
 use raft::eraftpb::Message;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::RaftRequest;
+use trimtab_registry::replica::ReplicaId;
 
 use super::super::error::DeliverError;
 use super::super::message::{self, MessageError};
@@ -139,7 +139,9 @@ impl Handle {
             });
         }
         if message.from != from.0 {
-            return Err(MessageError::NotAMember { from: ReplicaId(message.from) });
+            return Err(MessageError::NotAMember {
+                from: ReplicaId(message.from),
+            });
         }
         Ok(message)
     }

@@ -129,7 +129,10 @@ impl Replica {
     /// Transfers the leadership to `to`, or to the voter with the longest log among those that are
     /// reachable. The transfer ends when another replica leads, or silently after an election
     /// timeout. Does nothing if `to` is this replica.
-    pub fn transfer_leadership(&mut self, to: Option<ReplicaId>) -> Result<(), LeaderTransferError> {
+    pub fn transfer_leadership(
+        &mut self,
+        to: Option<ReplicaId>,
+    ) -> Result<(), LeaderTransferError> {
         if self.role() != Role::Leader {
             return Err(LeaderTransferError::NotLeader);
         }
@@ -149,7 +152,8 @@ impl Replica {
 
     /// The voter that takes over the leadership.
     pub(super) fn successor(&self) -> Option<ReplicaId> {
-        self.members.voters()
+        self.members
+            .voters()
             .filter(|id| *id != self.id())
             .max_by_key(|id| (self.peer_activity.is_reachable(*id), self.matched(*id)))
     }
@@ -165,7 +169,11 @@ impl Replica {
         progress.map_or(0, |progress| progress.matched)
     }
 
-    fn check_add(&self, id: ReplicaId, member: &Member) -> Result<Option<CheckedChange>, ChangeError> {
+    fn check_add(
+        &self,
+        id: ReplicaId,
+        member: &Member,
+    ) -> Result<Option<CheckedChange>, ChangeError> {
         let members = self.membership();
         if members.has(id, member.disk_id) {
             return Ok(None);
@@ -251,7 +259,11 @@ impl Replica {
         }))
     }
 
-    fn check_remove(&self, id: ReplicaId, force: bool) -> Result<Option<CheckedChange>, ChangeError> {
+    fn check_remove(
+        &self,
+        id: ReplicaId,
+        force: bool,
+    ) -> Result<Option<CheckedChange>, ChangeError> {
         if self.membership().get(id).is_none() {
             return if self.membership().is_former_member(id) {
                 Ok(None)

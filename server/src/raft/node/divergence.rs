@@ -184,7 +184,8 @@ impl Replica {
         if let Some(leader) = self.contradicted_by()
             && reported_before != Some(leader)
         {
-            tracing::error!(leader = leader.0,
+            tracing::error!(
+                leader = leader.0,
                 commit = self.commit(),
                 "the leader's log contradicts the committed entries of this replica; it ignores that leader"
             );

@@ -72,7 +72,9 @@ impl Replica {
                 matched: progress.matched,
                 ticks_without_progress,
             };
-            self.follower_progress.behind.insert(ReplicaId(*id), follower);
+            self.follower_progress
+                .behind
+                .insert(ReplicaId(*id), follower);
         }
     }
 }

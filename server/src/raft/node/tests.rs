@@ -118,11 +118,17 @@ fn late_proposal_has_no_effect_in_a_later_term() {
     cluster.work(1);
     let late = cluster.in_flight.pop_front().expect("a proposal");
     assert_eq!(late.get_msg_type(), MessageType::MsgPropose);
-    assert_eq!(cluster.at(2).transfer_leadership(Some(ReplicaId(3))), Ok(()));
+    assert_eq!(
+        cluster.at(2).transfer_leadership(Some(ReplicaId(3))),
+        Ok(())
+    );
     cluster.settle();
     cluster.deliver(late.clone());
     cluster.settle();
-    assert_eq!(cluster.at(3).transfer_leadership(Some(ReplicaId(2))), Ok(()));
+    assert_eq!(
+        cluster.at(3).transfer_leadership(Some(ReplicaId(2))),
+        Ok(())
+    );
     cluster.settle();
     let last = cluster.at(2).last_index();
     cluster.deliver(late);

@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
-use trimtab_registry::replica::ReplicaId;
 use raft::eraftpb::Message;
+use trimtab_registry::replica::ReplicaId;
 
 use super::super::error::FatalError;
 use super::super::snapshot::{SnapshotTask, SnapshotTaskDone, SnapshotWork, SnapshotWorkDone};

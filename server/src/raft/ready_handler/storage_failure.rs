@@ -5,8 +5,8 @@
 //! memory has, and could not start before the disk works: a registry of one replica would be gone
 //! when its disk is full.
 
-use trimtab_registry::replica::ReplicaId;
 use raft::eraftpb::{HardState, Message, MessageType};
+use trimtab_registry::replica::ReplicaId;
 
 use super::super::error::{FatalError, ProposeError};
 use super::super::message;

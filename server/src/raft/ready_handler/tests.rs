@@ -6,8 +6,8 @@ use std::path::Path;
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message};
 use tokio::sync::oneshot;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::event::Event;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use super::super::config::ReplicaConfig;

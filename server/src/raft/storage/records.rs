@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use trimtab_registry::replica::ReplicaId;
 use prost::Message as _;
 use prost::encoding::message::encode;
 use raft::eraftpb::{Entry, HardState, SnapshotMetadata};
+use trimtab_registry::replica::ReplicaId;
 
 use super::framing;
 

@@ -153,7 +153,10 @@ pub(super) struct Tail {
 #[derive(Debug, thiserror::Error)]
 enum LogGap {
     #[error("it continues after entry {} of term {}, and the log before it ends at entry {} of term {}", .after.index, .after.term, .log_end.index, .log_end.term)]
-    Segment { after: LogPosition, log_end: LogPosition },
+    Segment {
+        after: LogPosition,
+        log_end: LogPosition,
+    },
     #[error("entry {first} follows entry {end}")]
     Batch { first: u64, end: u64 },
 }
@@ -217,7 +220,10 @@ impl Log {
     ) -> Result<(), LogGap> {
         let log_end = self.head.log_end;
         if head.log_end != log_end {
-            return Err(LogGap::Segment { after: head.log_end, log_end });
+            return Err(LogGap::Segment {
+                after: head.log_end,
+                log_end,
+            });
         }
 
         self.segments.push(Segment {
@@ -233,7 +239,10 @@ impl Log {
             };
             if first.index > self.head.log_end.index + 1 {
                 let end = self.head.log_end.index;
-                return Err(LogGap::Batch { first: first.index, end });
+                return Err(LogGap::Batch {
+                    first: first.index,
+                    end,
+                });
             }
 
             self.head.log_end = LogPosition {

@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::event::Event;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::state::Registry;
 
 use super::super::handle::Handle;

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::runtime::Handle as RuntimeHandle;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::RaftRequest;
 use trimtab_registry::command::{Command, RegisterBatch};
 use trimtab_registry::outcome::Outcome;
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::revision::Revision;
 
 use super::super::entry::COMMAND_BYTES_MAX;
@@ -86,7 +86,10 @@ async fn single_replica_is_ready_without_an_election_timeout() {
     };
     let (handle, _) = start_with(storage, config);
     let status = wait_for_status(&handle, |status| status.caught_up).await;
-    assert_eq!((status.role, status.leader_id), (Role::Leader, ReplicaId(1)));
+    assert_eq!(
+        (status.role, status.leader_id),
+        (Role::Leader, ReplicaId(1))
+    );
     assert_eq!(status.leader(), Some(ReplicaId(1)));
     assert_eq!(status.members.roles.voters, [1]);
     assert!(status.members.membership.has(ReplicaId(1), 11));

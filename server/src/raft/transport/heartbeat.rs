@@ -13,8 +13,8 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::{Failure, HeartbeatRequest, HeartbeatResponse};
+use trimtab_registry::replica::ReplicaId;
 
 use super::error::{self, PeerError};
 use super::query::{QUERY_TIMEOUT, RESPONSE_BYTES_MAX};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tonic::transport::Channel;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{IdentifyRequest, IdentifyResponse};
+use trimtab_registry::replica::ReplicaId;
 
 use super::error::{PeerError, with_timeout};
 use super::{client, endpoint};

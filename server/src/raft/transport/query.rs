@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
-use trimtab_registry::replica::ReplicaId;
 use trimtab_proto::internal::v1::query_request::Query as QueryKind;
 use trimtab_proto::internal::v1::query_response::Answer;
 use trimtab_proto::internal::v1::{self, QueryRequest};
+use trimtab_registry::replica::ReplicaId;
 
 use super::Peers;
 use super::error::{self, PeerError};

@@ -12,10 +12,10 @@ use raft::eraftpb::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use trimtab_registry::replica::ReplicaId;
 use tracing::Instrument as _;
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::internal::v1::RaftRequest;
+use trimtab_registry::replica::ReplicaId;
 
 use super::error::{PeerError, classify};
 use super::{LocalReplica, Member, Peer, Peers, Report, snapshot_sender};

@@ -23,7 +23,10 @@ fn local_replica() -> LocalReplica {
 fn peers(address: &str) -> Peers {
     let peers =
         Peers::new(local_replica(), BTreeMap::new(), Runtime::current()).expect("no addresses");
-    let members = [(ReplicaId(1), local_replica().contact), (ReplicaId(2), contact(address, 12))];
+    let members = [
+        (ReplicaId(1), local_replica().contact),
+        (ReplicaId(2), contact(address, 12)),
+    ];
     peers.set_members(members.into_iter());
     peers
 }
@@ -79,12 +82,26 @@ async fn announced_address_overrides_configuration_and_that_overrides_the_log() 
     peers.set_members(logged());
     assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:22"));
     // The address of another data directory is not the member's.
-    peers.learn_address(ReplicaId(2), contact("127.0.0.1:99", 99), ReplyTo::KnownDisk);
+    peers.learn_address(
+        ReplicaId(2),
+        contact("127.0.0.1:99", 99),
+        ReplyTo::KnownDisk,
+    );
     assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:22"));
-    peers.learn_address(ReplicaId(2), contact("127.0.0.1:222", 12), ReplyTo::KnownDisk);
-    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:222"));
+    peers.learn_address(
+        ReplicaId(2),
+        contact("127.0.0.1:222", 12),
+        ReplyTo::KnownDisk,
+    );
+    assert_eq!(
+        peers.address(ReplicaId(2)).as_deref(),
+        Some("127.0.0.1:222")
+    );
     peers.set_members(logged());
-    assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:222"));
+    assert_eq!(
+        peers.address(ReplicaId(2)).as_deref(),
+        Some("127.0.0.1:222")
+    );
 }
 
 #[tokio::test]
@@ -94,7 +111,11 @@ async fn sender_that_is_no_member_gets_answers_and_is_not_listed() {
     assert_eq!(peers.ids(), [ReplicaId(2)]);
     assert!(peers.recipient(ReplicaId(4)).is_some());
     for id in 100..200 {
-        peers.learn_address(ReplicaId(id), contact("127.0.0.1:4", id), ReplyTo::KnownDisk);
+        peers.learn_address(
+            ReplicaId(id),
+            contact("127.0.0.1:4", id),
+            ReplyTo::KnownDisk,
+        );
     }
     assert_eq!(peers.read().non_members.len(), NON_MEMBERS_MAX);
     let members = [(ReplicaId(199), contact("127.0.0.1:4", 199))];

@@ -179,7 +179,10 @@ impl Registry {
             service: requested.service.clone(),
             group: requested.group.clone(),
             control_capacity,
-            baseline_until: group.raise.as_ref().map_or(Timestamp::UNIX_EPOCH, |raise| raise.at),
+            baseline_until: group
+                .raise
+                .as_ref()
+                .map_or(Timestamp::UNIX_EPOCH, |raise| raise.at),
             controls,
             restarts: Vec::new(),
         })

@@ -1,10 +1,10 @@
 //! Tests of the totals of reports.
 
 use rand::{RngExt as _, SeedableRng as _};
-use trimtab_registry::replica::ReplicaId;
 use trimtab_load::poll::Poll;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{MethodRequests, RequestCount};
+use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::timestamp::Timestamp;
 
 use super::*;
@@ -207,7 +207,11 @@ fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
         poll.add(ReplicaId(1), Some(reports.active_groups(at(second))));
         history.add(Timestamp::from_secs(second), &poll);
     }
-    let groups = history.for_service("catalog", Timestamp::UNIX_EPOCH).periods.remove(0).groups;
+    let groups = history
+        .for_service("catalog", Timestamp::UNIX_EPOCH)
+        .periods
+        .remove(0)
+        .groups;
     assert_eq!(
         Vec::from_iter(groups.iter().map(|group| (group.requests, group.errors))),
         [(3, 3), (6, 1)]

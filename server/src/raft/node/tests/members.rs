@@ -12,7 +12,10 @@ const DELIVERIES_MAX: usize = 120;
 fn add(id: u64, disk_id: u64) -> Change {
     let address = format!("replica-{disk_id}:1");
     let member = Member { address, disk_id };
-    Change::Add { id: ReplicaId(id), member }
+    Change::Add {
+        id: ReplicaId(id),
+        member,
+    }
 }
 
 fn promote(id: u64) -> Change {
@@ -30,7 +33,10 @@ fn replace(replaced: u64, id: u64) -> Change {
 }
 
 fn remove(id: u64) -> Change {
-    Change::Remove { id: ReplicaId(id), force: false }
+    Change::Remove {
+        id: ReplicaId(id),
+        force: false,
+    }
 }
 
 impl Cluster {
@@ -291,7 +297,10 @@ fn removed_leader_stops_and_the_others_continue() {
     assert_eq!(cluster.fatal(2), None);
     cluster.heal();
     cluster.tick(60);
-    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: ReplicaId(2) }));
+    assert_eq!(
+        cluster.fatal(2),
+        Some(&FatalError::Removed { id: ReplicaId(2) })
+    );
     let leader = cluster.wait_for_leader(&[1, 3]);
     cluster.propose_all(leader, 1..=1);
     cluster.assert_converged();
@@ -340,7 +349,10 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
     cluster.propose_all(leader, 1..=1);
     cluster.tick(5);
     assert_eq!(cluster.voters(leader), [2, 3]);
-    assert_eq!(cluster.fatal(1), Some(&FatalError::Removed { id: ReplicaId(1) }));
+    assert_eq!(
+        cluster.fatal(1),
+        Some(&FatalError::Removed { id: ReplicaId(1) })
+    );
 }
 
 #[test]
@@ -439,7 +451,10 @@ fn last_voter_knows_of_a_removal_before_the_removed_replica_does() {
         Ok(ChangeProposal::Appended)
     );
     cluster.settle();
-    assert_eq!(cluster.fatal(2), Some(&FatalError::Removed { id: ReplicaId(2) }));
+    assert_eq!(
+        cluster.fatal(2),
+        Some(&FatalError::Removed { id: ReplicaId(2) })
+    );
     // It must not need the vote of the removed replica.
     cluster.restart(1);
     cluster.wait_for_leader(&[1]);
@@ -467,7 +482,9 @@ fn reused_id_with_new_disk_is_accepted() {
         Err(ChangeError::DiskMismatch { id: ReplicaId(3) })
     );
     let rejected = cluster.at(1).step(33, stale.clone());
-    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: ReplicaId(3), .. })) = rejected
+    let Err(StepError::Rejected(MessageError::SenderDiskMismatch {
+        from: ReplicaId(3), ..
+    })) = rejected
     else {
         panic!("{rejected:?}");
     };
@@ -478,7 +495,9 @@ fn reused_id_with_new_disk_is_accepted() {
     );
     cluster.change(1, &add(3, 33));
     let rejected = cluster.at(1).step(13, stale);
-    let Err(StepError::Rejected(MessageError::SenderDiskMismatch { from: ReplicaId(3), .. })) = rejected
+    let Err(StepError::Rejected(MessageError::SenderDiskMismatch {
+        from: ReplicaId(3), ..
+    })) = rejected
     else {
         panic!("{rejected:?}");
     };
@@ -497,7 +516,13 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
     cluster.tick(3);
     let rejected = [
         (add(2, 99), ChangeError::DiskMismatch { id: ReplicaId(2) }),
-        (add(4, 12), ChangeError::DiskTaken { id: ReplicaId(4), other: ReplicaId(2) }),
+        (
+            add(4, 12),
+            ChangeError::DiskTaken {
+                id: ReplicaId(4),
+                other: ReplicaId(2),
+            },
+        ),
         (promote(9), ChangeError::NotAMember { id: ReplicaId(9) }),
         (remove(1), ChangeError::IsLeader { id: ReplicaId(1) }),
     ];
@@ -513,9 +538,22 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
         address: address.clone(),
         disk_id: 77,
     };
-    let taken = cluster.propose_change(1, &Change::Add { id: ReplicaId(4), member });
+    let taken = cluster.propose_change(
+        1,
+        &Change::Add {
+            id: ReplicaId(4),
+            member,
+        },
+    );
     let (id, other) = (4, 2);
-    assert_eq!(taken, Err(ChangeError::AddressTaken { id: ReplicaId(id), address, other: ReplicaId(other) }));
+    assert_eq!(
+        taken,
+        Err(ChangeError::AddressTaken {
+            id: ReplicaId(id),
+            address,
+            other: ReplicaId(other)
+        })
+    );
 
     cluster.isolate(2);
     cluster.tick(25);
@@ -523,7 +561,10 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
         .propose_change(1, &remove(3))
         .expect_err("1 alone of two");
     assert!(lost.to_string().contains("replica 2"), "{lost}");
-    let forced = Change::Remove { id: ReplicaId(3), force: true };
+    let forced = Change::Remove {
+        id: ReplicaId(3),
+        force: true,
+    };
     assert_eq!(
         cluster.propose_change(1, &forced),
         Ok(ChangeProposal::Appended)
@@ -547,7 +588,11 @@ fn learner_is_promoted_only_when_it_has_caught_up_and_is_active() {
     let behind = cluster
         .propose_change(1, &promote(2))
         .expect_err("it lacks 1,100");
-    let ChangeError::Behind { id: ReplicaId(2), behind } = behind else {
+    let ChangeError::Behind {
+        id: ReplicaId(2),
+        behind,
+    } = behind
+    else {
         panic!("{behind:?}");
     };
     assert!(behind >= 1_000);
@@ -571,9 +616,18 @@ fn leadership_is_transferred_to_the_named_voter_and_never_to_a_learner() {
     cluster.elect(1);
     cluster.learner(1, 4);
     let rejected = cluster.at(1).transfer_leadership(Some(ReplicaId(4)));
-    assert_eq!(rejected, Err(LeaderTransferError::NotAVoter { id: ReplicaId(4) }));
-    assert_eq!(cluster.at(1).transfer_leadership(Some(ReplicaId(1))), Ok(()));
-    assert_eq!(cluster.at(1).transfer_leadership(Some(ReplicaId(3))), Ok(()));
+    assert_eq!(
+        rejected,
+        Err(LeaderTransferError::NotAVoter { id: ReplicaId(4) })
+    );
+    assert_eq!(
+        cluster.at(1).transfer_leadership(Some(ReplicaId(1))),
+        Ok(())
+    );
+    assert_eq!(
+        cluster.at(1).transfer_leadership(Some(ReplicaId(3))),
+        Ok(())
+    );
     cluster.settle();
     assert_eq!(cluster.at(3).role(), Role::Leader);
 
