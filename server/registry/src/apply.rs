@@ -1,4 +1,11 @@
-//! Applies commands: one file for each command.
+//! Applies committed commands to the registry.
+//!
+//! [`Registry::apply`] rejects revoked identities and dispatches to the command's submodule. It
+//! then reconciles any affected rollouts and updates the outcome hash.
+//!
+//! A rejected command must not be partially applied, so handlers either run all of their guards
+//! first or work on a copy. Each command changes a service's route and publishes its view at most
+//! once.
 
 mod address_reuse;
 mod allow_source;
@@ -33,13 +40,11 @@ use crate::model::state::Registry;
 use std::sync::Arc;
 
 impl Registry {
-    /// Applies one committed entry. Its index must be greater than that of the
-    /// last entry. The same commands at the same positions create equal
-    /// registries.
+    /// Applies a committed log entry, whose index must be greater than the last one applied.
     ///
-    /// Never fails: a command that is rejected changes nothing but
-    /// [`Self::applied`] and, if it has a request id, the list of answered
-    /// requests.
+    /// The result depends only on the current state, `at` and `command`. A rejected command just
+    /// advances [`Self::applied`] and, if it has a request ID, is recorded so that retries get the
+    /// same response.
     pub fn apply(&mut self, at: Position, command: &Command) -> Applied {
         self.skip(at);
 
@@ -84,8 +89,8 @@ impl Registry {
         let is_new = |change: &&Arc<RouteChange>| change.revision == self.applied.revision();
         let changes = changed.flat_map(|service| {
             let routes = service.history().take_while(is_new);
-            // A command adds the events of rollout entries itself, because they can come without
-            // a new view.
+            // Rollout commands emit their own history events, because a rollout can change state
+            // without producing a new view.
             let others = service.other_changes().take_while(is_new);
             routes.chain(others.filter(|change| change.kind != ChangeKind::Rollout))
         });
@@ -116,7 +121,7 @@ impl Registry {
         }
     }
 
-    /// Keeps fewer changes and requests of each service when there are many services.
+    /// Trims the affected services' history to their share of the registry-wide limit.
     fn limit_history(&mut self, command: &Command) {
         let keep = HISTORY_TOTAL_MAX / self.services.len().max(1);
         if keep >= HISTORY_MAX {

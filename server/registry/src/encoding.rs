@@ -1,13 +1,14 @@
-//! The encoding of commands and snapshots: Protocol Buffers, with prost.
+//! Protocol Buffers encoding for commands and snapshots.
 //!
-//! `commands.rs`, `rollout.rs`, `rules.rs`, `source.rs` and `state.rs` have a table for each type,
-//! with the number and the encoding of each field. A release ignores fields that it does not know,
-//! and stops at a command that it does not know. So these rules apply to each new field and
-//! command:
-//! - Its number was never used before.
-//! - If it is absent, releases behave as before.
-//! - It is written only when the cluster version shows that all replicas know
-//!   it: see [`crate::model::state::cluster_version`].
+//! Instead of `.proto` files, the submodules declare each type's field numbers and wire types using
+//! the macros defined here. Values are validated as they're decoded.
+//!
+//! Older releases ignore unknown fields and halt on unknown commands, so any new field or command
+//! must:
+//!
+//! - Use a number that has never been used before.
+//! - Preserve the existing behavior when absent.
+//! - Only be written once every replica supports it (see [`crate::model::state::cluster_version`]).
 
 mod commands;
 mod rollout;
@@ -33,27 +34,27 @@ use crate::model::state::cluster_version::SUPPORTED;
 use crate::model::timestamp::{Timestamp, saturating_millis};
 use crate::model::validation_error::Invalid;
 
-/// Why bytes cannot be decoded as a command or a snapshot.
+/// An error decoding a command or snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// The bytes are not valid Protocol Buffers.
     #[error(transparent)]
     Corrupt(#[from] prost::DecodeError),
-    /// A field breaks a rule.
+    /// A field failed validation.
     #[error(transparent)]
     Invalid(#[from] Invalid),
-    /// The fields of a service in a snapshot contradict each other.
+    /// A service in the snapshot is internally inconsistent.
     #[error("service {name}: {problem}")]
     Service {
-        /// The service.
+        /// The service name.
         name: ServiceName,
-        /// The contradiction.
+        /// The violated invariant.
         problem: Inconsistency,
     },
-    /// A newer release wrote the bytes.
+    /// The data requires a newer release.
     #[error(
-        "the cluster has version {found}, and this release of trimtab knows versions up to {SUPPORTED}: \
-         run the release that the other replicas run"
+        "cluster version {found} is not supported by this trimtab release (maximum {SUPPORTED}); \
+         run the same release as the other replicas"
     )]
     Newer {
         /// The cluster version.
@@ -70,7 +71,8 @@ impl Command {
     /// Decodes a command from a log entry.
     ///
     /// # Errors
-    /// The bytes are damaged, or this release does not know the command.
+    ///
+    /// Fails if the data is corrupt or this release doesn't support the command.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let command = decode(bytes)?;
         if let Self::SetClusterVersion(version) = command {
@@ -81,8 +83,9 @@ impl Command {
 }
 
 impl Snapshot {
-    /// Encodes the snapshot in parts, so that it need not be in memory as a whole.
-    /// [`Self::decode`] takes all parts, concatenated.
+    /// Encodes the snapshot lazily in chunks, to avoid buffering all of it in memory.
+    ///
+    /// [`Self::decode`] expects the concatenated chunks.
     pub fn encode(self) -> impl Iterator<Item = Vec<u8>> {
         let head = Wire::<Self> {
             applied: self.applied.to_wire(),
@@ -94,7 +97,7 @@ impl Snapshot {
             rollouts: self.rollouts.to_wire(),
         };
 
-        // Each service is a separate message. A decoder merges the messages.
+        // Protobuf merges concatenated messages, so each service can be encoded separately.
         let services = self.services.into_iter().map(|service| Wire::<Self> {
             services: vec![service.to_wire()],
             ..Default::default()
@@ -103,11 +106,11 @@ impl Snapshot {
         parts.map(|part| prost::Message::encode_to_vec(&part))
     }
 
-    /// Decodes a snapshot. [`crate::model::state::Registry::restore`] checks it further.
+    /// Decodes a snapshot. [`crate::model::state::Registry::restore`] performs further validation.
     ///
     /// # Errors
-    /// The bytes are damaged or inconsistent, or this release does not support their cluster
-    /// version.
+    ///
+    /// Fails if the data is corrupt or inconsistent, or has an unsupported cluster version.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let wire = <Wire<Self> as prost::Message>::decode(bytes)?;
         check_version(wire.cluster_version)?;
@@ -133,22 +136,22 @@ fn decode<T: Message + Field<Wire<T>>>(bytes: impl Buf) -> Result<T, DecodeError
 
 /// A type that is encoded as a message.
 trait Message {
-    /// The fields of the message.
+    /// The prost representation.
     type Wire: prost::Message + Default;
 }
 
-/// The message of a type.
+/// The prost representation of `T`.
 type Wire<T> = <T as Message>::Wire;
 
 /// A value that is encoded as a field of type `W`.
 trait Field<W>: Sized {
     fn to_wire(&self) -> W;
 
-    /// Decodes and checks a value.
+    /// Converts and validates a decoded value.
     fn from_wire(wire: W) -> Result<Self, DecodeError>;
 }
 
-/// Encodes a struct: `NUMBER FIELD: TYPE = [KIND]` for each field.
+/// Implements encoding for a struct. Each field is declared as `NUMBER FIELD: TYPE = [KIND]`.
 macro_rules! message {
     ($type:ident { $($number:literal $field:ident: $wire:ty = [$($kind:tt)+],)* }) => {
         const _: () = {
@@ -176,14 +179,16 @@ macro_rules! message {
     };
 }
 
-/// Encodes an enum as a `oneof`: `NUMBER VARIANT: TYPE = [KIND]` for each variant
-/// with a value, `NUMBER VARIANT` for each one without.
+/// Implements encoding for an enum as a `oneof`.
+///
+/// Variants with data are declared as `NUMBER VARIANT: TYPE = [KIND]`. Unit variants follow a `;`
+/// as `NUMBER VARIANT`.
 macro_rules! oneof {
     ($type:ident {
         $($number:literal $variant:ident: $wire:ty = [$($kind:tt)+],)*
         $(; $($plain_number:literal $plain:ident,)*)?
     }) => {
-        #[allow(non_snake_case, reason = "the fields have the names of the variants")]
+        #[allow(non_snake_case, reason = "fields are named after the variants")]
         const _: () = {
             #[derive(Clone, PartialEq, ::prost::Message)]
             pub(crate) struct Variants {
@@ -225,7 +230,7 @@ macro_rules! oneof {
     };
 }
 
-/// Encodes an enum without values as a number.
+/// Implements encoding for a fieldless enum as an integer.
 macro_rules! enumeration {
     ($type:ident { $($number:literal $variant:ident,)* }) => {
         impl Field<u32> for $type {
@@ -243,8 +248,7 @@ macro_rules! enumeration {
     };
 }
 
-/// Encodes a message that is always present. A decoder reads an absent message
-/// as an empty one.
+/// Implements encoding for a required message field. A missing message decodes as an empty one.
 macro_rules! required_message {
     ($type:ident) => {
         impl Field<Option<Wire<$type>>> for $type {
@@ -261,7 +265,7 @@ macro_rules! required_message {
 
 use {enumeration, message, oneof, required_message};
 
-/// Encodes a type by its conversions to and from a number or a string.
+/// Implements encoding for a type, given conversions to and from its wire type.
 macro_rules! scalar {
     ($($wire:ty { $($type:ty: $to:expr, $from:expr;)* })*) => {$($(
         impl Field<$wire> for $type {
@@ -289,7 +293,7 @@ scalar! {
     }
     i64 { i64: |number| *number, Ok; }
     String { String: String::clone, Ok; }
-    // A copy: a slice would keep the whole decoded snapshot in memory.
+    // Copy the bytes, because a slice would keep the entire snapshot buffer alive.
     Bytes { Bytes: Bytes::clone, |wire| Ok(Self::copy_from_slice(&wire)); }
 }
 
@@ -375,12 +379,12 @@ impl<W, T: Field<W>> Field<W> for Box<T> {
     }
 }
 
-/// The error for a variant that this release does not know.
+/// Returns the error for an unrecognized enum variant.
 fn unknown(description: &str) -> DecodeError {
     Invalid::new(
         description,
         "unknown",
-        "must be one that this release of trimtab knows: run the release that the other replicas run",
+        "is not supported by this trimtab release; run the same release as the other replicas",
     )
     .into()
 }

@@ -1,9 +1,13 @@
-//! The state machine of the registry: services, groups, instances and routes.
+//! The registry's replicated state machine: services, groups, instances and routes.
 //!
-//! Only [`state::Registry::apply`] changes it. It takes a committed
-//! [`command::Command`] with its log position, and returns an outcome or a
-//! rejection, and events. There is no clock, no I/O and no randomness: replicas
-//! that apply the same commands have equal registries.
+//! Each replica passes committed [`command::Command`]s to [`state::Registry::apply`] in log order.
+//! A command either produces an [`outcome::Outcome`] for the client and [`event::Event`]s for the
+//! rest of the server, or fails with a [`rejection::Rejection`]. Callers see the resulting state as
+//! one [`view::ServiceView`] per service.
+//!
+//! The state machine must be deterministic so that replicas don't diverge. It performs no I/O, uses
+//! no randomness and takes all timestamps from commands. A change to how an existing command is
+//! applied must be gated on the [`cluster_version`].
 
 mod apply;
 pub mod encoding;

@@ -1,4 +1,8 @@
-//! The data of a registry, and the commands, outcomes and events that describe its changes.
+//! The registry's data model, including its commands, outcomes and events.
+//!
+//! A registry contains services, each with its own groups, instances and route. Names, weights and
+//! similar values are validated on construction. Large values are copy-on-write, which keeps views,
+//! snapshots and dry runs cheap.
 
 pub(crate) mod address;
 pub mod cluster_changes;

@@ -1,10 +1,10 @@
-//! Numbers with their nouns, for messages.
+//! Pluralization for messages.
 
 use std::fmt::Display;
 
-/// Writes a number and a noun whose plural ends in "s", such as "1 call" or "2 calls".
+/// Formats a count with a regular noun, as in "1 request" or "2 requests".
 ///
-/// The number is compared as it is shown, so it may be rounded or formatted already.
+/// The singular is used when `number` displays as `1`, so it can be rounded or preformatted.
 pub fn pluralize(number: impl Display, noun: &str) -> String {
     let number = number.to_string();
     let suffix = if number == "1" { "" } else { "s" };

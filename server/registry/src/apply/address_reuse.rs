@@ -1,4 +1,4 @@
-//! Removes instances whose address another process has registered.
+//! Removes instances that have been displaced from their addresses.
 
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::LeaseKey;

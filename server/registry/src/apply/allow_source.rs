@@ -1,4 +1,4 @@
-//! Decisions of operators about sources: allow or deny a namespace, and remove a source.
+//! Operator commands that allow or deny a namespace, or remove a source.
 
 use crate::model::cluster_changes::Subject;
 use crate::model::command::{AllowSource, Change, RemoveSource};
@@ -55,7 +55,7 @@ impl Registry {
 
         let should_remove =
             |instance: &Instance| instance.origin().is_some_and(|origin| origin.from == *from);
-        let description = format!("the instances of {from}");
+        let description = format!("the instances from {from}");
         let removals = plan_removals(
             self.service(service).into_iter(),
             &description,
@@ -93,8 +93,7 @@ impl Registry {
             change,
         } = request;
 
-        // A repeated request may find the source gone because its first attempt has removed it.
-        // That is not an error.
+        // A missing source isn't an error for a retry, since the first attempt may have removed it.
         if !self.sources().contains(source) && self.cluster_request(change).is_none() {
             return Err(Missing::Source(source.clone()).into());
         }
@@ -107,7 +106,7 @@ impl Registry {
                         .is_none_or(|only| origin.from.namespace == *only)
             })
         };
-        let description = format!("the instances of source {}", source_label(request));
+        let description = format!("the instances from source {}", source_label(request));
 
         // The source may have come back while this request was delayed.
         let mut instances = self
@@ -134,7 +133,7 @@ impl Registry {
         Ok(self.commit_source_change(at, format!("remove {description}"), change, removals))
     }
 
-    /// Records a change, and removes its instances.
+    /// Records the change in the cluster history and applies `removals`.
     fn commit_source_change(
         &mut self,
         at: Position,
@@ -163,7 +162,7 @@ impl Registry {
     }
 }
 
-/// Returns the instances that leave. Without `force`, each service must keep a ready instance.
+/// Selects the instances to remove. Unless forced, each service must keep a ready instance.
 fn plan_removals<'a>(
     services: impl Iterator<Item = &'a Service>,
     description: &str,

@@ -17,7 +17,7 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Plans an operator's shift. A rollout's own steps skip the rules for canaries.
+    /// Plans an operator's shift, applying the canary checks that a rollout's own steps skip.
     pub(super) fn plan_requested_shift(
         &self,
         service: &Service,
@@ -64,7 +64,7 @@ impl Registry {
         plan_replacement(service, current, request, change, others)
     }
 
-    /// Explains why a canary has nothing to change, if that's the case.
+    /// Returns an explanation if the canary request should leave the weights unchanged.
     fn reason_to_keep_weights(
         &self,
         service: &Service,
@@ -93,8 +93,10 @@ impl Registry {
         Some(Notice::new(text, lower))
     }
 
-    /// The groups other than `group` whose deploys are unfinished. A split that was set up with
-    /// `shift` is deliberate, and doesn't count unless it's being baked.
+    /// Returns the other groups that have an unfinished deploy.
+    ///
+    /// A split created with `shift` is considered deliberate, and only counts while it's being
+    /// baked.
     fn other_canaries(
         &self,
         service: &Service,

@@ -1,5 +1,6 @@
-//! Drains of instances by operators. A drain belongs to an instance id, and stays when that id
-//! registers again in the same group.
+//! Operator drains.
+//!
+//! Drains are keyed by instance ID, so they survive re-registration in the same group.
 
 use std::time::Duration;
 
@@ -17,12 +18,13 @@ use crate::model::text::Reason;
 use crate::model::timestamp::Timestamp;
 
 impl Service {
-    /// Drains an instance, for `duration` if that is given. Returns
-    /// false if nothing changes: the instance is already drained, and neither
-    /// drain has an end. An instance that is not registered cannot be drained.
+    /// Drains an instance for `duration`, or indefinitely if it's `None`.
+    ///
+    /// Returns `false` if the instance isn't registered or already has the same indefinite drain.
     ///
     /// # Errors
-    /// The service has the maximum number of drains, and all drained instances are registered.
+    ///
+    /// Fails if the service is at its drain limit and no drain can be evicted.
     pub(crate) fn drain(
         &mut self,
         id: &InstanceId,
@@ -56,7 +58,7 @@ impl Service {
         Ok(true)
     }
 
-    /// Makes room for a drain. Removes the oldest one whose instance is not registered.
+    /// Evicts the oldest drain whose instance is no longer registered.
     fn evict_drain(&mut self) -> Result<(), Rejection> {
         let oldest = self
             .drains
@@ -66,9 +68,9 @@ impl Service {
             .map(|(id, _)| id.clone());
         let Some(oldest) = oldest else {
             return Err(Rejection::Full {
-                description: format!("the number of drained instances of service {}", self.name),
+                description: format!("the number of drained instances in {}", self.name),
                 limit: DRAINS_MAX as u64,
-                remedy: "end drains, or tear the group down".to_owned(),
+                remedy: "undrain some instances or tear down the group".to_owned(),
                 verb: Some(Verb::Undrain),
             });
         };
@@ -77,9 +79,10 @@ impl Service {
         Ok(())
     }
 
-    /// If an instance registers with a drained id, drains the instance. Ends the drain instead if
-    /// the instance has another group: a new release must not start without calls because the old
-    /// one was drained.
+    /// Reapplies an existing drain to an instance that is registering again.
+    ///
+    /// If the instance has changed groups, the drain is cleared instead, so that a new release
+    /// doesn't start out drained.
     pub(crate) fn inherit_drain(&mut self, instance: &mut Instance, at: Timestamp) {
         let Some(drain) = self.drains.get(&instance.id) else {
             return;
@@ -91,7 +94,7 @@ impl Service {
 
         self.drains.remove(&instance.id);
 
-        let reason = format!("it registered in group {}", instance.group());
+        let reason = format!("the instance re-registered in group {}", instance.group());
         let change = Change {
             reason: Reason::parse(&reason).unwrap_or_default(),
             at,
@@ -103,9 +106,11 @@ impl Service {
 }
 
 impl Registry {
-    /// The command that ends a drain whose time is over. The command is refused if an operator
-    /// drains the instance again after the current revision. That protects a new drain only if this
-    /// function is called on the same state in which the old drain was found to be over.
+    /// Builds the command that clears an expired drain.
+    ///
+    /// The command is rejected if an operator drains the instance again in the meantime. For that
+    /// check to work, call this on the same registry state in which the drain was found to be
+    /// expired.
     pub fn undrain(
         &self,
         service: ServiceName,
@@ -118,7 +123,7 @@ impl Registry {
             adjustment: Adjustment::Undrain,
             expected: None,
             change: Change {
-                reason: Reason::parse("the time of the drain is over").unwrap_or_default(),
+                reason: Reason::parse("the drain expired").unwrap_or_default(),
                 at: now,
                 started: Some(self.applied().revision()),
                 ..Change::default()

@@ -1,4 +1,4 @@
-//! Dry runs of commands. They use the same code that applies the commands.
+//! Dry runs, which apply a command to a throwaway copy of the registry.
 
 use std::sync::Arc;
 
@@ -11,11 +11,14 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// The outcome that `command` would have now. The outcome has the revision of the newest change
-    /// so far. Revisions that do not exist yet are 0.
+    /// Returns the outcome that `command` would have, without applying it.
+    ///
+    /// The outcome reports the latest existing revision. Revisions that the command would create
+    /// are reported as 0.
     ///
     /// # Errors
-    /// The rejection that the command would get.
+    ///
+    /// Fails if the command would be rejected.
     pub fn plan(&self, command: &Command) -> Result<Outcome, Rejection> {
         self.check_cluster_version(command)?;
 
@@ -59,8 +62,7 @@ impl Registry {
         Ok(outcome)
     }
 
-    /// The revision of the newest change to the services or routes that a
-    /// command is about.
+    /// Returns the latest revision of the services or routes that `command` targets.
     fn latest(&self, command: &Command) -> Revision {
         let revision_of = |name: &ServiceName| {
             self.service(name)
@@ -95,7 +97,7 @@ impl Registry {
     }
 }
 
-/// Removes the revision `planned` from the answer of a dry run, because no log entry has it.
+/// Scrubs the `planned` revision from a dry run's result, since it was never committed.
 fn hide_planned_revision(routed: &mut RouteUpdate, planned: Revision, latest: Revision) {
     if routed.revision != planned {
         return;

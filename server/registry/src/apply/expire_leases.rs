@@ -1,5 +1,4 @@
-//! Applies the leader's decisions about leases. A lease that has changed since the decision is
-//! skipped.
+//! Suspects, revives and expires leases, skipping any that changed after the leader's decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +23,7 @@ impl Registry {
         let count = request.len();
         if count > LEASES_PER_EXPIRY_MAX {
             let value = format_args!("{count} leases");
-            let rule = format!("must name at most {LEASES_PER_EXPIRY_MAX} leases");
+            let rule = format!("must list at most {LEASES_PER_EXPIRY_MAX} leases");
             return Err(Invalid::new("leases", value, rule).into());
         }
 
@@ -45,8 +44,9 @@ impl Registry {
         })
     }
 
-    /// Marks instances as SUSPECT, and removes those whose address another process has taken.
-    /// Returns the number of marked instances.
+    /// Marks instances SUSPECT and returns how many were marked.
+    ///
+    /// Any that have been displaced from their address are removed immediately.
     fn suspect(&mut self, at: Position, request: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let since = at.revision();
         let mut suspected = 0;
@@ -79,7 +79,7 @@ impl Registry {
         suspected
     }
 
-    /// Ends the suspicion of instances whose keepalives have returned. Returns their number.
+    /// Revives SUSPECT instances whose keepalives have resumed, and returns the count.
     fn revive(&mut self, at: Position, request: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut revived = 0;
         for key in &request.revive {
@@ -95,8 +95,8 @@ impl Registry {
         revived
     }
 
-    /// Removes the instances that have been SUSPECT without a break since the revision that the
-    /// leader saw. Returns their number.
+    /// Removes instances that have stayed SUSPECT since the leader's decision, and returns the
+    /// count.
     fn expire(&mut self, at: Position, request: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut by_service: BTreeMap<&ServiceName, Vec<&InstanceId>> = BTreeMap::new();
         for expiry in &request.expire {
@@ -120,8 +120,7 @@ impl Registry {
         expired
     }
 
-    /// Marks an instance as SUSPECT if `suspect` is true, and otherwise removes the mark. Returns
-    /// whether its service exists.
+    /// Sets or clears an instance's SUSPECT status. Returns `false` if the service doesn't exist.
     fn set_suspect(
         &mut self,
         at: Position,
@@ -144,8 +143,7 @@ impl Registry {
     }
 }
 
-/// Keeps one [`Event::ServiceChanged`] for each service, because a command creates only one new
-/// view of a service.
+/// Deduplicates [`Event::ServiceChanged`], so that a command publishes one view per service.
 pub(crate) fn dedup_service_events(events: Vec<Event>) -> Vec<Event> {
     let mut changed = BTreeSet::new();
     let mut kept = Vec::with_capacity(events.len());

@@ -1,4 +1,4 @@
-//! Removes services without instances, with their routes, history and allowed namespaces.
+//! Deletes empty services, along with their routes, history and allowed namespaces.
 
 use crate::model::command::{Forget, SERVICES_PER_CHANGE_MAX};
 use crate::model::event::Event;
@@ -11,12 +11,11 @@ use crate::model::state::Registry;
 use crate::model::validation_error::Invalid;
 
 impl Registry {
-    /// Removes all of the services or none. Services that are not registered are skipped, so that
-    /// the request may be repeated.
+    /// Deletes the services atomically. Unknown services are skipped, which makes retries safe.
     pub(crate) fn forget(&mut self, at: Position, request: &Forget) -> Result<Output, Rejection> {
         let count = request.services.len();
         if !(1..=SERVICES_PER_CHANGE_MAX).contains(&count) {
-            return Err(Invalid::new("services", count, "must be 1 to 64").into());
+            return Err(Invalid::new("services", count, "must list 1 to 64 services").into());
         }
 
         let started = request.change.started;
@@ -26,8 +25,8 @@ impl Registry {
             .filter_map(|name| self.service(name));
         for service in known {
             let instances = service.instances().len();
-            // A service that has changed since the request started may have had instances
-            // meanwhile.
+            // If the service changed after the request started, it may have had instances in the
+            // meantime.
             let is_newer = started.is_some_and(|started| service.revision() > started);
             if instances == 0 && is_newer {
                 return Err(Rejection::ConcurrentUse(service.name().clone()));
@@ -40,7 +39,7 @@ impl Registry {
             }
         }
 
-        // Forgetting a service also drops its allowed namespaces.
+        // Forgetting a service drops its allowlist, so concurrent allowlist changes conflict too.
         for earlier in &self.cluster.requests {
             if let Some(service) = &earlier.subject.service
                 && request.services.contains(service)

@@ -1,4 +1,4 @@
-//! Drains and capacities that operators set on instances.
+//! Applies operator drains and capacity overrides to instances.
 
 use crate::apply::routing::check_expected_revision;
 use crate::model::command::{AdjustInstance, Adjustment};
@@ -84,7 +84,7 @@ impl Registry {
 }
 
 impl Service {
-    /// Applies an adjustment, and records it in the history. Returns no events if nothing changes.
+    /// Applies an adjustment and records it in the history. Returns no events for a no-op.
     fn adjust(&mut self, at: Revision, request: &AdjustInstance) -> Result<Vec<Event>, Rejection> {
         let id = &request.instance;
         let mut description = id.to_string();
@@ -129,8 +129,7 @@ impl Service {
     }
 }
 
-/// Warns if the instance's group has weight but no ready instance, or if no
-/// instance that takes calls is left.
+/// Warns if the service, or the instance's weighted group, has no ready instances left.
 fn readiness_warnings(service: &Service, instance: &Instance) -> Vec<Notice> {
     let group = instance.group();
     let tallies = service.tally();
@@ -141,8 +140,8 @@ fn readiness_warnings(service: &Service, instance: &Instance) -> Vec<Notice> {
     if serving.is_empty() {
         let name = service.name();
         let id = instance.id();
-        let text = format!("no instance of {name} is ready: all its calls fail");
-        let undrain = NextStep::new("To end a drain", Verb::Undrain);
+        let text = format!("{name} has no ready instances, so all requests will fail");
+        let undrain = NextStep::new("To undrain the instance", Verb::Undrain);
         return vec![Notice::new(text, undrain.service(name).target(id))];
     }
 
@@ -153,7 +152,7 @@ fn readiness_warnings(service: &Service, instance: &Instance) -> Vec<Notice> {
 
     let serving: Vec<&str> = serving.into_iter().map(GroupName::as_str).collect();
     let text = format!(
-        "group {group} has weight {}% and no ready instance: its calls go to {}",
+        "group {group} has a weight of {}% but no ready instances, so its traffic goes to {}",
         percent(weight),
         serving.join(", ")
     );

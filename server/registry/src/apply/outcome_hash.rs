@@ -1,7 +1,7 @@
-//! Chooses the facts that go into the outcome hash.
+//! Defines the inputs to the outcome hash.
 //!
-//! Replicas of different releases compare this hash, so changing the facts needs a version gate.
-//! Messages, warnings and the reason for a rejection are left out, and can change freely.
+//! Replicas running different releases compare this hash, so changing its inputs requires a version
+//! gate. Messages, warnings and rejection reasons aren't hashed, and can change freely.
 
 use crate::model::event::Event;
 use crate::model::instance::LeaseKey;
@@ -11,7 +11,10 @@ use crate::model::state::Registry;
 use crate::model::state::outcome_hash::OutcomeHash;
 
 impl Registry {
-    /// Adds an accepted command to the hash. A rejected one shows up by its absence.
+    /// Mixes an accepted command into the hash.
+    ///
+    /// Rejections aren't hashed, but a replica that wrongly rejects a command still ends up with a
+    /// different hash.
     pub(super) fn hash_outcome(&mut self, outcome: &Outcome, events: &[Event]) {
         let mut hash = self.outcome_hash;
         hash.add("accepted", self.applied.index);
@@ -38,7 +41,7 @@ impl Registry {
                 Event::LeaseRevived { key } => add_lease(&mut hash, "revived", key),
                 Event::LeaseEnded { key } => add_lease(&mut hash, "ended", key),
                 Event::ClusterChanged(_) => hash.add("revoked", self.revoked().len() as u64),
-                // These only notify other components.
+                // These events are purely informational.
                 Event::InstancesChanged(_)
                 | Event::RouteChanged(_)
                 | Event::AddressReused { .. } => {}

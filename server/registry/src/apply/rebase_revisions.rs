@@ -1,4 +1,4 @@
-//! Gives a restored registry later revisions, so that callers accept its views.
+//! Advances a restored registry's revisions so that callers accept its views.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use crate::model::name::ServiceName;
 use crate::model::revision::Position;
 use crate::model::state::Registry;
 
-/// The error for a position that the registry has already passed.
+/// The error returned when the target position isn't ahead of the last applied entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the registry has applied entry {} and cannot continue at entry {}", .applied.index, .requested.index)]
+#[error("the registry has already applied entry {}, so it cannot resume at entry {}", .applied.index, .requested.index)]
 pub struct RebaseError {
     /// The requested position.
     pub requested: Position,
@@ -19,25 +19,23 @@ pub struct RebaseError {
 }
 
 impl Registry {
-    /// Moves the registry to the position `at`, and sets the revision of each service
-    /// to it.
+    /// Advances the registry and every service's revision to `at` after restoring a backup.
     ///
-    /// Use this for a state from a backup. Changes after the backup are lost, but callers and
-    /// instances may know their revisions. Those revisions are below `at`, and are not used again.
+    /// Callers may have seen revisions newer than the backup, and they ignore views older than
+    /// their own. `at` must therefore be above every lost revision. Other revisions are preserved:
     ///
-    /// Callers ignore views that are older than their own, so the revision of each service must
-    /// grow. These revisions stay the same:
-    /// - routes: a change that expects a lost route is refused;
-    /// - the history: `rollback --to` and repeated requests still find their change;
-    /// - the creation of groups: it distinguishes a group from a later group with the same name;
-    /// - leases: an instance whose lease was lost registers again.
+    /// - Route revisions, so that a change that expects a lost route is rejected.
+    /// - History entries, so that `rollback --to` and retries can still find them.
+    /// - Group creation revisions, which distinguish groups with the same name.
+    /// - Leases. An instance whose lease was lost simply registers again.
     ///
-    /// Operator requests that started before `at` are refused, unless the
-    /// registry knows their answers. It does not know the requests that were
-    /// answered after the backup. For the same reason, live rollouts are paused.
+    /// Because there is no record of what happened after the backup, live rollouts are paused.
+    /// Operator requests that started before `at` are rejected unless the backup contains their
+    /// result.
     ///
     /// # Errors
-    /// `at` is not after the last applied entry. Nothing changed.
+    ///
+    /// Fails without making changes if `at` isn't after the last applied entry.
     pub fn rebase_revisions(&mut self, at: Position) -> Result<(), RebaseError> {
         let applied = self.applied();
         if at.index <= applied.index {
@@ -63,10 +61,9 @@ impl Registry {
         Ok(())
     }
 
-    /// Marks all instances SUSPECT until they renew their leases, or their source sends them.
+    /// Marks every instance SUSPECT until it renews its lease or is synced again.
     ///
-    /// Use this for a state from a backup: instances may have stopped since the
-    /// backup.
+    /// Call this after restoring a backup, whose instances may no longer be running.
     pub fn suspect_all(&mut self) {
         let since = self.applied().revision();
         for service in self.service_names() {

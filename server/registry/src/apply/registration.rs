@@ -1,4 +1,4 @@
-//! Registration, status reports and deregistration of instances.
+//! Instance registration, status updates and deregistration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -28,19 +28,18 @@ use crate::model::text::Reason;
 use crate::model::timestamp::Timestamp;
 use crate::model::validation_error::Invalid;
 
-/// The number of instances on each side of a new one that are compared with it.
+/// How many neighbors on each side of a new instance to search for shareable attributes.
 const NEIGHBORS_COMPARED: usize = 8;
 
-/// How many new instances at one address are checked for taking it from earlier registrations.
+/// How many of a batch's instances at one address need to search for registrations to displace.
 ///
-/// An earlier instance keeps its address only against its own process. With a process id, all new
-/// instances have the same process, so the first of them finds all earlier instances that lose the
-/// address. Without a process id, the instance id stands for the process. The first new instance
-/// then misses those with its own id, and the second, which has another id, finds them.
+/// A process never displaces itself. If the batch has a process ID, one search finds everything. If
+/// not, the instance ID stands in for the process, so the first search skips registrations with
+/// that ID and a second is needed to find them.
 const CLAIMS_PER_ADDRESS_MAX: usize = 2;
 
 impl Registry {
-    /// Registers an instance, and `others` with the same attributes.
+    /// Registers an instance, plus any `others` that share its attributes.
     pub(crate) fn register(
         &mut self,
         at: Position,
@@ -91,8 +90,8 @@ impl Registry {
         events.extend(changed);
         events.extend(trusted.into_iter().map(|key| Event::AddressReused { key }));
 
-        // A SUSPECT instance whose address was taken is removed at once. The removal can announce a
-        // service again, but a command creates only one new view of each service.
+        // Displaced instances that are already SUSPECT are removed immediately. That can emit a
+        // second `ServiceChanged` for the same service, so deduplicate the events.
         if !suspect.is_empty() {
             events.extend(self.remove_reused(at, request.at, &suspect));
             events = dedup_service_events(events);
@@ -105,10 +104,9 @@ impl Registry {
         Ok(Output { outcome, events })
     }
 
-    /// Takes the addresses of new instances from earlier registrations. Returns the suspect leases
-    /// and the trusted leases that lose an address.
+    /// Returns the leases displaced by new instances, as `(suspect, not_suspect)`.
     ///
-    /// `claim_counts` has a counter for each address at which instances were registered before.
+    /// `claim_counts` must contain a counter for each address that was already in use.
     fn claim_addresses(
         &mut self,
         service: &ServiceName,
@@ -118,7 +116,7 @@ impl Registry {
         let mut all_suspect = Vec::new();
         let mut all_trusted = Vec::new();
         for instance in instances {
-            // Without a counter, no instance was at this address before, so none can lose it.
+            // An address with no counter was unused, so there is nothing to displace.
             let Some(count) = claim_counts.get_mut(instance.address()) else {
                 continue;
             };
@@ -145,9 +143,9 @@ impl Registry {
             lease: key.lease,
         })?;
 
-        // A replica that hung may deliver an earlier report late. Such a report must not replace a
-        // newer one, so its sequence number decides. The number 0 means that the order is unknown,
-        // and then only the status can be compared.
+        // A stalled replica can deliver an old report late, so use the sequence number to keep it
+        // from overwriting a newer one. Without a sequence number (0), we can only compare
+        // statuses.
         let unchanged = match request.sequence {
             0 => reporter.declared_status == request.status,
             sequence => sequence <= reporter.status_sequence,
@@ -183,7 +181,7 @@ impl Registry {
             });
         }
 
-        // An exit code means that the program has ended by itself, which a rollout counts.
+        // An exit code means that the process exited on its own, which rollouts count as a restart.
         if request.exit_code.is_some() {
             let exit = Exit {
                 at: request.at,
@@ -202,14 +200,14 @@ impl Registry {
         }
     }
 
-    /// The instance that holds a lease.
+    /// Returns the instance that holds this lease, if the lease is still current.
     pub(crate) fn leased_instance(&self, key: &LeaseKey) -> Option<&Arc<Instance>> {
         let instance = self.service(&key.service)?.instance(&key.instance)?;
         (instance.lease == key.lease && instance.origin().is_none()).then_some(instance)
     }
 
-    /// Removes instances of one service. Also removes groups and the service, if they end with
-    /// these instances.
+    /// Removes instances from a service, then cleans up the groups and service if they're now
+    /// unused.
     pub(crate) fn remove(
         &mut self,
         at: Position,
@@ -251,11 +249,11 @@ impl Registry {
         events
     }
 
-    /// Rejects a delayed registration that would replace a newer one, or bring back an instance
-    /// that has since registered and left.
+    /// Rejects a delayed registration that would overwrite a newer one or resurrect a removed
+    /// instance.
     ///
-    /// Nothing here depends on the process's identity or clock, so it can't be locked out: a retry
-    /// starts at a newer revision.
+    /// The check uses revisions rather than process identity or clocks, so it can't lock a process
+    /// out: a retry simply starts from a newer revision.
     fn check_not_overtaken(
         &self,
         request: &Register,
@@ -276,8 +274,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Checks whether a registration is allowed. Returns the group to remove if the service has no
-    /// room for another one.
+    /// Validates a registration, returning the group to evict if the service is at its group limit.
     fn check_registration(
         &self,
         request: &Register,
@@ -291,7 +288,7 @@ impl Registry {
 
         let mut ids = BTreeSet::from([&spec.id]);
         if let Some(duplicate) = others.iter().find(|other| !ids.insert(&other.id)) {
-            return Err(Invalid::new("others.id", &duplicate.id, "must occur only once").into());
+            return Err(Invalid::new("others.id", &duplicate.id, "must be unique").into());
         }
 
         if spec.group.is_remote() {
@@ -325,11 +322,11 @@ impl Registry {
         check_group_limit(service, &spec.group)
     }
 
-    /// Returns the addresses of a registration at which instances are registered already, each with
-    /// a counter of 0 for [`Self::claim_addresses`].
+    /// Returns the requested addresses that are already in use, each with a zeroed counter for
+    /// [`Self::claim_addresses`].
     ///
-    /// Limits the number of instances of the service at each address, because all of them lose it
-    /// to the next process that registers there.
+    /// This also enforces the per-address instance limit, which bounds how many instances the next
+    /// process at that address can displace.
     fn shared_addresses(
         &self,
         request: &Register,
@@ -346,8 +343,7 @@ impl Registry {
             let (address, _) = at_address[0];
             let mut count = at_address.len();
             if self.addresses().contains(address) {
-                // An instance whose id registers here again is replaced, so it must not count
-                // twice.
+                // Don't double-count instances that this registration replaces.
                 let remains = |(service, instance): &(&ServiceName, &Arc<Instance>)| {
                     **service == request.service
                         && at_address.binary_search(&(address, instance.id())).is_err()
@@ -360,7 +356,7 @@ impl Registry {
             if count > INSTANCES_PER_ADDRESS_MAX {
                 return Err(Rejection::Full {
                     description: format!(
-                        "the number of instances of service {} at {address}",
+                        "the number of {} instances at {address}",
                         request.service
                     ),
                     limit: INSTANCES_PER_ADDRESS_MAX as u64,
@@ -379,13 +375,13 @@ impl Registry {
         Err(Rejection::Full {
             description: "the number of services".to_owned(),
             limit: SERVICES_MAX as u64,
-            remedy: "forget services that are not used any more".to_owned(),
+            remedy: "forget unused services".to_owned(),
             verb: Some(Verb::ForgetUnused),
         })
     }
 }
 
-/// Recovers the route that a registration reports, or creates the first route of the service.
+/// Recovers the route reported by a registration, or creates the service's first route.
 fn reconcile_route(
     service: &mut Service,
     at: Revision,
@@ -410,7 +406,7 @@ fn reconcile_route(
     }
 }
 
-/// Adds an instance. Replaces an instance with the same id.
+/// Adds an instance, replacing any with the same ID.
 fn insert_instance(
     service: &mut Service,
     addresses: &mut AddressIndex,
@@ -424,8 +420,8 @@ fn insert_instance(
         let key = before.lease_key(&service.name);
         events.push(Event::LeaseEnded { key });
 
-        // The capacity override and the time since which the instance is not ready survive a new
-        // registration in the same group.
+        // Re-registering in the same group preserves the capacity override and the not-ready
+        // timestamp.
         if before.group() == instance.group() {
             instance.capacity_override = before.capacity_override;
             instance.not_ready = before.not_ready.as_ref().map(|old| {
@@ -456,9 +452,10 @@ fn insert_instance(
     instance
 }
 
-/// Gives all traffic to the group of an instance, if the instance is READY and the service has no
-/// route. A mere registration is not enough: a release that never becomes ready would hold the
-/// route, and the next release would start as a dark group and get no calls.
+/// Routes all traffic to an instance's group if it's READY and the service has no route yet.
+///
+/// Waiting for READY keeps a broken first release from claiming the route, which would leave its
+/// replacement dark.
 pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId, time: Timestamp) {
     if service.route.is_some() {
         return;
@@ -491,8 +488,7 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
 }
 
 impl Service {
-    /// Returns the attributes of a new instance. To save memory, they share as much as possible
-    /// with the attributes of one of its neighbours in the order of ids.
+    /// Builds a new instance's attributes, sharing memory with an instance that has a nearby ID.
     pub(super) fn share(&self, id: &InstanceId, attributes: SharedAttributes) -> Attributes {
         let position = self
             .instances

@@ -1,18 +1,15 @@
-//! Recovers the routes of a lost cluster. Instances report them when they register, and sources
-//! with their instances.
+//! Recovers routes after data loss, using the copies that instances and sources report.
 //!
-//! The first registration of a service creates a route that gives all traffic
-//! to the instance's group. That group may be a dark one. So a reported route
-//! replaces a route that a first registration created. This also applies if the
-//! first registration was in a lost cluster and its route was reported. Of
-//! several routes from first registrations, the earliest one is used.
+//! Normally, the first group to become ready receives all of a service's traffic. After data loss
+//! that could be a dark group, so a reported route replaces this *initial route*. A report can
+//! itself be an initial route from the previous cluster. In that case it loses to any route that
+//! was changed later, and the earliest initial route wins among the rest.
 //!
-//! Reports count only for a short time after the first registration. Later, the route of a service
-//! changes only by operators. Reports also end with the first decision of an operator, even if it
-//! asks for the current weights.
+//! Reports are only accepted for a short window after the first registration. The window closes
+//! early if an operator sets the route, even to its current weights.
 //!
-//! A reported route does not replace a route that was restored from a snapshot. While a group of
-//! the restored route has no READY instance, callers follow the newest reported route.
+//! Reports never replace a route restored from a snapshot. However, callers temporarily follow the
+//! latest report while any weighted group in the restored route has no READY instances.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,25 +27,26 @@ use crate::model::service::{NewRoute, Service};
 use crate::model::text::Identity;
 use crate::model::timestamp::Timestamp;
 
-/// How long after the first registration of a service a reported route can replace the first one.
-/// All instances of a lost cluster register again as soon as they reach the new one.
+/// How long after a service's first registration reported routes are accepted. This can be short,
+/// because instances re-register as soon as they reach the new cluster.
 const RECOVERY_WINDOW: Duration = Duration::from_secs(600);
 
-/// Whether a reported route becomes the route of the service. It does if the service has no route,
-/// a route from a later first registration, or a route from an older report of the same cluster.
-/// `time` is the time of the report.
+/// Returns whether to adopt a route that was reported at `time`.
+///
+/// A report wins if the service has no route, has an initial route that was created later, or was
+/// recovered from an older report from the same cluster.
 pub(crate) fn should_recover(service: &Service, time: Timestamp, known: &KnownRoute) -> bool {
     let only_change = match service.history.len() {
         1 => service.history.back(),
         _ => None,
     };
 
-    // Reports count only for a short time. The clocks of two replicas may differ, so a report can
-    // seem older than the change, and the difference is taken in both directions.
+    // Use the absolute difference, because clock skew between replicas can make a report appear
+    // older than the first change.
     if only_change.is_some_and(|first| time.abs_diff(first.at) > RECOVERY_WINDOW) {
         return false;
     }
-    // A report replaces neither a route that an operator has confirmed nor one from a snapshot.
+    // Never replace a route that an operator confirmed or that was restored from a snapshot.
     if service.is_confirmed || service.known_route.is_some() {
         return false;
     }
@@ -60,7 +58,7 @@ pub(crate) fn should_recover(service: &Service, time: Timestamp, known: &KnownRo
     replaces && can_have_groups(service, &known.route())
 }
 
-/// Whether a reported route wins against the route that the change `first` has set.
+/// Returns whether a reported route takes precedence over the route set by `first`.
 fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
     match first.kind {
         ChangeKind::Created => known.received_at <= first.at,
@@ -69,11 +67,11 @@ fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
             revision,
             first_registration_at,
         } => match (first_registration_at, known.first_registration_at) {
-            // Both routes come from first registrations, and the earlier registration wins.
+            // Both are initial routes, so the earlier registration wins.
             (Some(current), Some(reported)) => {
                 reported < current || (reported == current && known.is_guess())
             }
-            // A route that was changed after its first registration wins against one that was not.
+            // A deliberately changed route beats an initial route.
             (Some(_), None) => true,
             (None, Some(_)) => false,
             // The newer route wins, but revisions can be compared only within one cluster.
@@ -83,9 +81,9 @@ fn replaces_first_route(known: &KnownRoute, first: &RouteChange) -> bool {
     }
 }
 
-/// Whether the service has room for the groups of a route, and all of them may get calls.
+/// Returns whether the route's groups fit within the group limit and can all receive traffic.
 fn can_have_groups(service: &Service, route: &Route) -> bool {
-    // A group is removed with its last instance, so only the history may show its teardown.
+    // A torn-down group disappears with its last instance, so check the history as well.
     let was_torn_down = |name: &GroupName| {
         service.other_changes().any(|change| {
             change.kind == ChangeKind::Teardown && change.subject.as_deref() == Some(name.as_str())
@@ -101,9 +99,10 @@ fn can_have_groups(service: &Service, route: &Route) -> bool {
             .any(|name| is_retiring(name) || name.is_remote())
 }
 
-/// Makes a reported route the first route of the service. Removes the replaced
-/// route from the history: a rollback to it would give the traffic to a dark
-/// group.
+/// Installs a reported route as the service's first route.
+///
+/// The replaced route is erased from the history, because rolling back to it could send all traffic
+/// to a dark group.
 pub(crate) fn recover(
     service: &mut Service,
     at: Revision,
@@ -117,8 +116,8 @@ pub(crate) fn recover(
     };
     change.author.identity = reporter.clone();
 
-    // Reports are accepted for a fixed time after the first change in the history. The recovered
-    // route keeps the earlier time, because otherwise each report would extend that period.
+    // The recovery window starts at the first history entry. Keep the earlier timestamp so that
+    // each report doesn't extend the window.
     if let Some(first) = service.history.back() {
         change.at = change.at.min(first.at);
     }
@@ -150,7 +149,7 @@ pub(crate) fn recover(
         }
     }
 
-    // Remove groups without instances that only an older report named.
+    // Drop empty groups left over from an earlier report.
     let is_named = |name: &GroupName| route.groups().any(|named| named == name);
     service
         .groups
@@ -168,7 +167,7 @@ pub(crate) fn recover(
     }
 }
 
-/// Removes the route, its history, and what the groups remember of it.
+/// Clears the route, its history and the group state derived from it.
 fn clear_route(service: &mut Service) {
     service.history.clear();
     service.route = None;
@@ -181,8 +180,7 @@ fn clear_route(service: &mut Service) {
     }
 }
 
-/// Whether the route of the service was just recovered from the cluster of `known`, and no operator
-/// has changed it since.
+/// Returns whether the current route was recently recovered from the same cluster as `known`.
 pub(crate) fn was_recovered_from(service: &Service, time: Timestamp, known: &KnownRoute) -> bool {
     service.history.back().is_some_and(|newest| {
         matches!(newest.kind, ChangeKind::Recovered { cluster, .. } if cluster == known.cluster)
@@ -191,8 +189,9 @@ pub(crate) fn was_recovered_from(service: &Service, time: Timestamp, known: &Kno
 }
 
 impl KnownRoute {
-    /// The route for an instance that cannot report one: its own group gets all calls. Of several
-    /// guesses, the guess of the oldest process wins. `since` is the start of the process.
+    /// Guesses a route for an instance that can't report one, sending all traffic to its group.
+    ///
+    /// `since` is the process's start time. When guesses conflict, the oldest process wins.
     pub fn guess(group: GroupName, since: Timestamp) -> KnownRoute {
         let route = Route::single(group, RoutePolicy::default());
         KnownRoute {
@@ -210,16 +209,18 @@ impl KnownRoute {
         }
     }
 
-    /// Whether [`Self::guess`] has created this route. No cluster has sent it, so its cluster is 0.
+    /// Returns whether this route was created by [`Self::guess`].
     fn is_guess(&self) -> bool {
         self.cluster == 0 && self.first_registration_at.is_some()
     }
 }
 
 impl Service {
-    /// The guess that is the current route, if it wins against the guess `known` of another group.
-    /// The caller then recovers the current guess again at the new revision, so that the other
-    /// group is not newer than the route and [`Service::is_route_guessed`] sees it.
+    /// Returns the current route if it's a guess that beats the conflicting guess `known`.
+    ///
+    /// Recovering the winner again moves it to the current revision. That lets
+    /// [`Service::is_route_guessed`] detect the conflict, since it ignores groups that are newer
+    /// than the route.
     pub(crate) fn older_guess(&self, known: &KnownRoute) -> Option<KnownRoute> {
         let since = self.guessed_since()?;
         let weights = &self.route()?.weights;
@@ -235,7 +236,7 @@ impl Service {
         Some(KnownRoute::guess(group.clone(), since))
     }
 
-    /// If the current route is a guess, the start of the process for which it was guessed.
+    /// Returns the process start time behind the current route, if that route is a guess.
     fn guessed_since(&self) -> Option<Timestamp> {
         match self.history.back()?.kind {
             ChangeKind::Recovered {
@@ -247,8 +248,9 @@ impl Service {
         }
     }
 
-    /// Whether the route is a guess: several groups appeared at once, without a known route.
-    /// False after an operator has changed or confirmed it.
+    /// Returns whether the route was guessed because several groups appeared with no known route.
+    ///
+    /// Returns `false` once an operator has changed or confirmed the route.
     pub fn is_route_guessed(&self) -> bool {
         if self.is_confirmed {
             return false;
@@ -265,8 +267,9 @@ impl Service {
             .any(|group| !group.had_weight && !group.retiring && appeared_with_route(group))
     }
 
-    /// Whether several groups have weight by a route of a lost cluster, and no operator has changed
-    /// or confirmed these weights. A rollout may have been lost with that cluster.
+    /// Returns whether a traffic split was recovered and no operator has changed or confirmed it.
+    ///
+    /// Such a split may belong to a rollout that was lost with the previous cluster.
     pub fn has_recovered_split(&self) -> bool {
         let mut same_weights = self
             .history()
@@ -278,8 +281,9 @@ impl Service {
             && same_weights.any(|change| matches!(change.kind, ChangeKind::Recovered { .. }))
     }
 
-    /// Whether callers follow `route` already. If so, an operator has now chosen it, and reported
-    /// routes end.
+    /// Confirms `route` if callers already follow it, and returns whether they do.
+    ///
+    /// Once a route is confirmed, reported routes are ignored.
     pub(crate) fn confirm(&mut self, route: &Route) -> bool {
         let is_followed = self.route.as_deref() == Some(route) && self.fallback_route().is_none();
         if is_followed {
@@ -309,7 +313,7 @@ impl Service {
         }
     }
 
-    /// Stores a reported route if it is newer than the newest known one.
+    /// Stores a reported route if it's the newest seen since a snapshot restore.
     pub(crate) fn record_report(&mut self, reported: &KnownRoute) {
         if let Some(newest) = &mut self.known_route
             && newest.revision < reported.revision

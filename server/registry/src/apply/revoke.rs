@@ -1,4 +1,4 @@
-//! Revokes identities and removes their instances, or restores the identities.
+//! Revokes and restores identities. Revoking an identity also removes its instances.
 
 use crate::model::cluster_changes::{ClusterChange, Subject};
 use crate::model::command::{Change, Revoke};
@@ -46,8 +46,7 @@ impl Registry {
             change,
         } = request;
 
-        // A revocation affects only identities that are not revoked, and a restore only revoked
-        // ones.
+        // Skip identities that are already in the requested state.
         let is_affected =
             |identity: &&Identity| self.cluster.revoked.contains_key(*identity) == *restore;
         let identities: BTreeSet<&Identity> = identities.iter().filter(is_affected).collect();
@@ -98,10 +97,11 @@ impl Registry {
         Event::ClusterChanged(record)
     }
 
-    /// Checks the revocation of identities that are not revoked yet. If the list of revoked
-    /// identities is full, returns the entries to replace: the newest ones whose authors are
-    /// revoked, or are being revoked now. Otherwise a thief with an operator's certificate could
-    /// fill the list, and could then not be revoked.
+    /// Validates new revocations, returning the entries to evict if the revocation list is full.
+    ///
+    /// Only entries created by a revoked (or about to be revoked) author are evicted, newest first.
+    /// This keeps an attacker with a stolen operator certificate from blocking their own revocation
+    /// by filling the list.
     fn check_revocation(
         &self,
         identities: &BTreeSet<&Identity>,
@@ -118,7 +118,7 @@ impl Registry {
             for leases in removed.chunk_by(|a, b| a.service == b.service) {
                 let ids: BTreeSet<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
                 if let Some(service) = self.service(&leases[0].service) {
-                    let description = "the instances of this identity";
+                    let description = "the instances registered by this identity";
                     service
                         .check_ready_without(description, |instance| ids.contains(instance.id()))?;
                 }
@@ -143,7 +143,7 @@ impl Registry {
             return Err(Rejection::Full {
                 description: "the number of revoked identities".to_owned(),
                 limit: REVOKED_MAX as u64,
-                remedy: "restore those whose certificates have expired".to_owned(),
+                remedy: "restore identities whose certificates have expired".to_owned(),
                 verb: Some(Verb::RestoreIdentity),
             });
         }
@@ -154,7 +154,7 @@ impl Registry {
             .collect())
     }
 
-    /// The instances that these identities registered, ordered by service.
+    /// Returns the leases registered by these identities, sorted by service.
     fn registered_by(&self, identities: &BTreeSet<&Identity>) -> Vec<LeaseKey> {
         let is_owned = |instance: &&Arc<Instance>| {
             let owner = instance.registered_by();
@@ -172,7 +172,7 @@ impl Registry {
     }
 }
 
-/// Whether `name` is `identity` itself, or one of its DNS names.
+/// Returns whether `name` is `identity` itself or one of its DNS names.
 fn has_name(identity: &Identity, name: &Identity) -> bool {
     identity.names().any(|own_name| own_name == name.as_str())
 }

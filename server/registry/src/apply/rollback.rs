@@ -1,4 +1,8 @@
-//! Plans a rollback: finds the earlier route to restore. It changes nothing.
+//! Plans rollbacks without modifying the registry.
+//!
+//! A rollback either takes traffic away from one release (`weights`) or restores an entire earlier
+//! route (`full_route`). When the operator's intent is ambiguous, it's rejected with a list of
+//! explicit alternatives, since a wrong guess could restore a bad release.
 
 mod full_route;
 mod weights;
@@ -22,35 +26,33 @@ use crate::model::route::{Route, shares};
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 
-/// The maximum number of commands that a refusal lists.
+/// Maximum number of alternatives to suggest in a rejection.
 const CHOICES_MAX: usize = 10;
 
 /// The route after a rollback.
 struct RestoredRoute {
     route: Arc<Route>,
-    /// The change that first created the route. `None` if the weights are new.
+    /// The revision that originally created the route, or `None` if the weights are new.
     origin: Option<Revision>,
-    /// Warnings for the operator.
     warnings: Vec<Notice>,
 }
 
 impl Registry {
-    /// The groups of a service whose rollback would be accepted and would change something. The
-    /// only release of a service is not among them, and neither is one that a newer one replaces.
+    /// Returns the groups that can be rolled back without `force`, excluding no-ops.
     ///
-    /// The value for each group names another group that would be too small for its calls after
-    /// the rollback, if there is one. As in a rollout, three quarters of the needed capacity are
-    /// enough.
+    /// A service's only release isn't a candidate, nor is one whose traffic would go to a newer
+    /// release. Each candidate maps to the capacity shortage that rolling it back would cause, if
+    /// any. As in a rollout, 75% of the required capacity counts as enough.
     pub fn rollback_candidates(
         &self,
         name: &ServiceName,
     ) -> BTreeMap<GroupName, Option<TooFewReady>> {
-        let mut revocable = BTreeMap::new();
+        let mut candidates = BTreeMap::new();
         let Ok((service, current)) = self.current(name, None) else {
-            return revocable;
+            return candidates;
         };
         if service.groups().count() < 2 {
-            return revocable;
+            return candidates;
         }
 
         let tallies = service.tally();
@@ -66,9 +68,10 @@ impl Registry {
                 continue;
             };
 
-            // The capacity of the other region is not known here, and the operator has allowed it.
+            // Skip the capacity check on failover: the other region's capacity is unknown, and the
+            // operator has opted in to using it.
             if fails_over(service, &new.route, std::slice::from_ref(&group.name)) {
-                revocable.insert(group.name.clone(), None);
+                candidates.insert(group.name.clone(), None);
                 continue;
             }
 
@@ -79,13 +82,13 @@ impl Registry {
                 .filter(|(gaining, weight)| *weight > current.weights.get(gaining))
                 .filter_map(|(gaining, weight)| guard.shortage(gaining, weight, None, false))
                 .find(|shortage| !shortage.is_within_tolerance());
-            revocable.insert(group.name.clone(), too_small);
+            candidates.insert(group.name.clone(), too_small);
         }
-        revocable
+        candidates
     }
 }
 
-/// Plans a rollback of a service.
+/// Plans one service's rollback.
 pub(crate) fn plan(
     service: &Service,
     current: &Route,
@@ -123,7 +126,8 @@ pub(crate) fn plan(
                         warnings: [vec![notice], shortages(current, Some(1))].concat(),
                     });
                 }
-                // The group has no weight, but it must still be marked or lose its rules.
+                // The group has no weight, but still needs to be marked as rolled back or have its
+                // rules removed.
                 Some(_) => same_weights(service, current, &rolled_back),
             }
         }
@@ -132,17 +136,17 @@ pub(crate) fn plan(
     };
 
     let route = earlier.route;
-    // Without `force`, the new weights must not leave the calls without any instance.
+    // Unless forced, a rollback must leave traffic with somewhere to go.
     let is_failover = fails_over(service, &route, &rolled_back);
     let has_destination = has_usable_instance(&route, &tallies) || is_failover;
     if !force && route.weights != current.weights && !has_destination {
         return Err(none_ready(service, current, &route));
     }
 
-    // If the route stays, no group gains calls, so one ready instance is enough for each.
+    // An unchanged route adds no load, so only warn about groups with no ready instances.
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
-    // If callers have instances to use but none is READY, all of those are SUSPECT.
+    // If there are usable instances but none is READY, they must all be SUSPECT.
     if has_usable_instance(&route, &tallies)
         && check_ready(service, current, &route, &rolled_back).is_err()
     {
@@ -152,7 +156,7 @@ pub(crate) fn plan(
         earlier.warnings.push(failover_warning(service, &route));
     }
 
-    // A group that is taken back also loses its rules, which would still send calls to it.
+    // Remove the rolled-back groups' rules, which would otherwise keep sending them traffic.
     let should_keep = |name: &GroupName| Some(name) != named_group && !rolled_back.contains(name);
     let route = Arc::new(route.keep_rules(should_keep));
     Ok(RoutePlan {
@@ -166,36 +170,37 @@ pub(crate) fn plan(
     })
 }
 
-/// The warning that the groups with weight have only SUSPECT instances.
+/// Builds the warning for a route whose usable instances are all SUSPECT.
 fn suspect_warning(service: &Service, route: &Route) -> Notice {
     let text = format!(
-        "the instances of {} are suspect. If they are down, calls fail or go to other groups, also \
-         dark ones",
+        "the instances in {} are suspect. If they're down, requests will fail or fall back to \
+         other groups, including dark ones",
         list(groups(route).iter()),
     );
-    let status = NextStep::new("To check that", Verb::Status).service(service.name());
+    let status = NextStep::new("To check their status", Verb::Status).service(service.name());
     Notice::new(text, status)
 }
 
-/// The warning that the groups with weight get no calls, because another region gets them.
+/// Builds the warning for a route that fails over to another region.
 fn failover_warning(service: &Service, route: &Route) -> Notice {
     let text = format!(
-        "the calls go to another region until an instance of {} is ready",
+        "traffic will fail over to another region until {} has a ready instance",
         list(groups(route).iter()),
     );
-    let status = NextStep::new("To follow that", Verb::Status).service(service.name());
+    let status = NextStep::new("To check progress", Verb::Status).service(service.name());
     Notice::new(text, status)
 }
 
-// === one group ===
+// === Group rollbacks ===
 
-/// The groups that the rollback of `group` marks as rolled back.
+/// Returns the groups to mark as rolled back.
 ///
-/// A dark group is marked although it has no weight: a deploy script may be about to raise it. A
-/// standby group is not marked. An operator may name it by mistake as the release to return to, and
-/// it must stay available for that.
+/// Dark groups are marked even though they have no weight, because a deploy script may be about to
+/// send them traffic. Standby groups aren't, because the operator may have mistakenly named the
+/// release to roll back *to*, which must stay available.
 fn groups_to_roll_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
-    // Without a group, the rollback means the groups of the last raise, unless that was a return.
+    // Default to the most recently raised groups, unless that raise moved traffic back to an older
+    // release.
     let last_raise = match group {
         Some(_) => None,
         None => service.last_raise.as_ref().filter(|last| !last.is_return),
@@ -217,12 +222,13 @@ fn groups_to_roll_back(service: &Service, group: Option<&GroupName>) -> Vec<Grou
         .collect()
 }
 
-/// The current route, for the rollback of groups that have no weight.
+/// Keeps the current route when the groups being rolled back have no weight.
 fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> RestoredRoute {
     let mut warnings = Vec::new();
     if !groups.is_empty() {
         let text = format!(
-            "{} had no weight, so the weights stay. It is rolled back now, and gets no calls without --retry",
+            "{} had no weight, so the weights are unchanged. It's now marked as rolled back and \
+             won't receive traffic without --retry",
             list(groups.iter())
         );
         warnings.push(Notice::from(text));
@@ -235,8 +241,9 @@ fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Res
     }
 }
 
-/// Refuses a rollback without a group if a dark group got a rule after the last raise. The operator
-/// may mean that release, and the rollback would take back the one that has the calls.
+/// Requires an explicit group if a rule was added for a dark group after the last raise.
+///
+/// The operator may mean the dark release, whereas the default would roll back the active one.
 fn check_no_newer_rule(
     service: &Service,
     current: &Route,
@@ -244,7 +251,7 @@ fn check_no_newer_rule(
 ) -> Result<(), Rejection> {
     let last = service.last_raise.as_ref();
     let has_newer_rule = |name: &&GroupName| {
-        // A rule is older than the last raise if the route of that raise had it already.
+        // A rule predates the last raise if it's already in the route that the raise produced.
         let had_rule_at_raise = last
             .is_some_and(|last| last.undone_by.is_none() && last.change.after.rules.targets(name));
         service.group_state(name) == Some(GroupState::Dark)
@@ -256,7 +263,7 @@ fn check_no_newer_rule(
     };
 
     let name = service.name();
-    let purpose = format!("To remove the rules of {group}");
+    let purpose = format!("To remove the rules for {group}");
     let mut choices = vec![
         NextStep::new(purpose, Verb::Rollback)
             .service(name)
@@ -271,7 +278,7 @@ fn check_no_newer_rule(
     Err(Rejection::RollbackBlocked { cause, choices })
 }
 
-/// The warning that the group to take back has no traffic, and since when.
+/// Returns a notice if the group to roll back already has no weight.
 fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>) -> Option<Notice> {
     let (groups, undone_by) = match group {
         None => {
@@ -282,7 +289,7 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         Some(group) if current.weights.get(group) > 0 => return None,
         Some(group) => {
             let undone_by = change_that_emptied(service, group);
-            // The service has no trace of this group. The caller reports it as unknown.
+            // There is no record of this group, so let `without_group` report it as unknown.
             if undone_by.is_none() && service.group(group).is_none() {
                 return None;
             }
@@ -290,34 +297,37 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         }
     };
 
-    let since = undone_by.map_or_else(String::new, |change| format!(" since {change}"));
+    let since = undone_by.map_or_else(String::new, |change| format!(", following {change}"));
     let name = service.name();
     let state = group.and_then(|group| service.group_state(group));
 
-    // If the group is rolled back already, the operator has repeated the command. The groups that
-    // have weight now are then the good releases, so their rollback is not suggested.
+    // If the group is already rolled back, this is a repeated command. The active groups are the
+    // good releases, so don't suggest rolling them back.
     let mut next_steps = match state {
         Some(GroupState::RolledBack) => Vec::new(),
         _ => rollback_choices(service, current, false),
     };
 
     if next_steps.is_empty() {
-        next_steps.push(NextStep::new("To list the earlier routes", Verb::History).service(name));
+        next_steps.push(NextStep::new("To list earlier routes", Verb::History).service(name));
     }
 
     let standby_note = match state {
-        Some(GroupState::Standby) => ", and it stays a standby group",
+        Some(GroupState::Standby) => ", and remains on standby",
         _ => "",
     };
     let text = format!(
-        "nothing to change: no calls of {name} go to {groups}{since}{standby_note}. The route is {}",
+        "nothing to change: {name} {groups} already receives no traffic{since}{standby_note}. \
+         The weights are {}",
         shares(&current.weights)
     );
     Some(Notice { text, next_steps })
 }
 
-/// The change that took the calls from a group: its rollback, or else the change that undid its
-/// raise, or else the newest change in the history that left it without weight.
+/// Returns the change that removed a group's traffic.
+///
+/// This prefers the group's rollback, then the change that undid its raise, and finally the latest
+/// history entry that dropped its weight to 0.
 fn change_that_emptied<'a>(
     service: &'a Service,
     group: &GroupName,
@@ -341,7 +351,7 @@ fn change_that_emptied<'a>(
         .find(|change| change.emptied().any(|name| name == group))
 }
 
-/// The route in which a group, or the groups of the last raise, have no weight.
+/// Computes the route without `group`, which defaults to the most recently raised groups.
 fn without_group(
     service: &Service,
     current: &Route,
@@ -372,14 +382,14 @@ fn without_group(
     route_without(service, current, raise, &excluded, force).or_else(reject)
 }
 
-// === what to do instead ===
+// === Suggested alternatives ===
 
-/// The refusal of a rollback, with the commands that an operator may use instead.
+/// Builds the rejection for a blocked rollback, including suggested alternatives.
 fn rollback_blocked(service: &Service, current: &Route, cause: RollbackBlocked) -> Rejection {
     let mut choices = match cause {
         RollbackBlocked::NewerRelease { .. } | RollbackBlocked::NoneReady { .. } => Vec::new(),
-        // After a return, the older release may be the bad one too. So the choices include forced
-        // rollbacks, which give calls to the newer release.
+        // The older release could also be the bad one, so include forced rollbacks that send
+        // traffic to the newer release.
         RollbackBlocked::Returned { .. } => rollback_choices(service, current, true),
         _ => rollback_choices(service, current, false),
     };
@@ -389,8 +399,9 @@ fn rollback_blocked(service: &Service, current: &Route, cause: RollbackBlocked) 
     Rejection::RollbackBlocked { cause, choices }
 }
 
-/// The commands that give all calls to a ready group. A group that has weight or was taken back may
-/// be the bad release, so it is left out.
+/// Suggests switching to each ready group.
+///
+/// Active and reverted groups are left out, since they may be the bad release.
 fn switch_choices(service: &Service, current: &Route) -> Vec<NextStep> {
     let tallies = service.tally();
     let is_choice = |group: &&Group| {
@@ -405,7 +416,7 @@ fn switch_choices(service: &Service, current: &Route) -> Vec<NextStep> {
     };
 
     let switch = |group: &Group| {
-        NextStep::new(format!("To give {} all calls", group.name), Verb::Switch)
+        NextStep::new(format!("To send all traffic to {}", group.name), Verb::Switch)
             .service(service.name())
             .target(&group.name)
     };
@@ -414,8 +425,9 @@ fn switch_choices(service: &Service, current: &Route) -> Vec<NextStep> {
     choices.take(CHOICES_MAX).collect()
 }
 
-/// The commands that take one group back, each with the resulting weights. With `may_force`, also
-/// those that give a newer release more calls.
+/// Suggests rolling back each active group, showing the resulting weights.
+///
+/// With `may_force`, this includes rollbacks that send more traffic to a newer release.
 fn rollback_choices(service: &Service, current: &Route, may_force: bool) -> Vec<NextStep> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
@@ -433,11 +445,11 @@ fn rollback_choices(service: &Service, current: &Route, may_force: bool) -> Vec<
             .iter()
             .filter_map(|(name, _)| service.group(name));
         let note = if groups.any(|group| group.was_undone) {
-            ", taken back before"
+            ", previously rolled back"
         } else {
             ""
         };
-        let purpose = format!("To take {name} back ({weights}{note})");
+        let purpose = format!("To roll back {name} (leaving {weights}{note})");
 
         let step = NextStep::new(purpose, verb)
             .service(service.name())
@@ -449,8 +461,10 @@ fn rollback_choices(service: &Service, current: &Route, may_force: bool) -> Vec<
     weighted.filter_map(rollback).take(CHOICES_MAX).collect()
 }
 
-/// Whether a group with weight has an instance that callers use. That includes SUSPECT ones: in an
-/// outage, live instances often fail to reach the registry for some seconds.
+/// Returns whether any weighted group has a READY or SUSPECT instance.
+///
+/// SUSPECT instances count because, during an outage, healthy instances often lose contact with the
+/// registry for a few seconds.
 fn has_usable_instance(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
     route
         .weights
@@ -459,15 +473,15 @@ fn has_usable_instance(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> b
         .any(|tally| tally.ready + tally.suspect > 0)
 }
 
-/// Whether the calls go to another region under `route`, once some groups are `rolled_back`.
+/// Returns whether `route` fails over to another region once `rolled_back` is excluded.
 fn fails_over(service: &Service, route: &Route, rolled_back: &[GroupName]) -> bool {
     let mut tallies = service.tally();
     tallies.retain(|name, _| !rolled_back.contains(name));
     service.destination(route, &tallies).level == Level::Remote
 }
 
-/// Refuses a planned rollback whose new weights have no READY instance, unless the calls then go to
-/// another region.
+/// Rejects new weights that have no READY instances, unless traffic can fail over to another
+/// region.
 pub(crate) fn check_ready(
     service: &Service,
     current: &Route,
@@ -493,7 +507,7 @@ fn none_ready(service: &Service, current: &Route, new: &Route) -> Rejection {
     rollback_blocked(service, current, cause)
 }
 
-/// The groups that have weight in a route.
+/// Returns a route's weighted groups.
 fn groups(route: &Route) -> Vec<GroupName> {
     route.weights.iter().map(|(name, _)| name.clone()).collect()
 }

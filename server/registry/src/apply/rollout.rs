@@ -1,4 +1,9 @@
-//! Changes a rollout together with the weights of its services. The commands are in `rollout/`.
+//! Applies rollout commands.
+//!
+//! Canary analysis runs on the leader, outside the state machine. Its decisions (`transition`) and
+//! operator requests (`start`, `update`) arrive as commands, each of which updates the rollout and
+//! its services' weights atomically. This file contains the logic they share, and the checks that
+//! the leader runs before proposing a move.
 
 mod bake;
 mod canary_in_view;
@@ -26,10 +31,11 @@ use crate::model::route::{BasisPoints, WHOLE};
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Checks that the leader can make the next step of a rollout now.
+    /// Checks whether a rollout can advance to its next step.
     ///
     /// # Errors
-    /// The reason for which the move would be refused. Usually a group is too small.
+    ///
+    /// Returns the reason the move would be rejected, which is usually insufficient capacity.
     pub fn check_next_step(&self, rollout: &Rollout) -> Result<(), Finding> {
         if rollout.is_at_starting_share() {
             return Ok(());
@@ -37,20 +43,23 @@ impl Registry {
         self.check_step(rollout, rollout.next_step())
     }
 
-    /// As [`Self::check_next_step`], for the step with this index.
+    /// Like [`Self::check_next_step`], but for an arbitrary step.
     ///
     /// # Errors
-    /// The reason for which the move would be refused.
+    ///
+    /// Returns the reason the move would be rejected.
     pub fn check_step(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
         self.check_capacity(rollout, step)?;
-        // A canary can have more calls than its first step gives it. The controls then gain weight
-        // in that step, and the plan of the weights is refused if they are too small for it.
+        // If the canary already has more traffic than the step calls for, the controls gain weight
+        // and need enough capacity for it.
         self.check_weights(rollout, step)
             .map_err(|rejection| Finding::new(Cause::ControlTooSmall, rejection.to_string()))
     }
 
-    /// Plans the weights of a step as the move does. If a check allowed more than the move, the
-    /// leader would repeat a refused move for ever, and the rollout would show no reason.
+    /// Checks a step's weights by planning them exactly as the move would.
+    ///
+    /// With a more lenient check, the leader would retry a rejected move forever without reporting
+    /// why.
     fn check_weights(&self, rollout: &Rollout, step: u32) -> Result<(), Rejection> {
         for canary in &rollout.canaries {
             self.plan_share(canary, rollout.plan.share(step), &Change::default())
@@ -59,11 +68,14 @@ impl Registry {
         Ok(())
     }
 
-    /// Checks that the leader can roll back all canaries of a rollout now. Unlike an operator, the
-    /// leader does not give calls to a control whose instances are all SUSPECT.
+    /// Checks whether the leader can roll back all of a rollout's canaries.
+    ///
+    /// Unlike a manual rollback, this never sends traffic to a control whose instances are all
+    /// SUSPECT.
     ///
     /// # Errors
-    /// A control has no ready instance, or is gone.
+    ///
+    /// Fails if a control is gone or has no ready instances.
     pub fn check_roll_back(&self, rollout: &Rollout) -> Result<(), Rejection> {
         for canary in &rollout.canaries {
             let planned = self.plan_roll_back(canary, false)?;
@@ -75,10 +87,11 @@ impl Registry {
         Ok(())
     }
 
-    /// Checks that a rollout can step back. Returns the step to which that leads.
+    /// Checks whether a rollout can step back, and returns the target step.
     ///
     /// # Errors
-    /// There is no step to go back to, or a control has too little ready capacity for that step.
+    ///
+    /// Fails if there is no lower step, or if a control is unavailable or too small for it.
     pub fn check_step_back(&self, rollout: &Rollout) -> Result<u32, Rejection> {
         if !rollout.is_under_analysis() {
             return Err(RolloutRejection::Changed.into());
@@ -95,8 +108,10 @@ impl Registry {
         Ok(step)
     }
 
-    /// Whether the controls of a rollout that is done may get calls again: they have instances, the
-    /// policy allows a fallback, and no newer rollout has started.
+    /// Returns whether traffic can still be shifted back to a completed rollout's controls.
+    ///
+    /// The controls must have instances, the policy must allow fallback, and this must be the
+    /// latest rollout.
     pub fn has_controls_available(&self, rollout: &Rollout) -> bool {
         rollout.canaries.iter().all(|canary| {
             let Ok((service, route)) = self.current(&canary.service, None) else {
@@ -115,7 +130,7 @@ impl Registry {
         })
     }
 
-    /// Gives the canaries the share of a step. After the last step, the rollout is done.
+    /// Sets the canaries' weights for `step`. Moving past the last step completes the rollout.
     fn go_to_step(
         &mut self,
         at: Position,
@@ -130,8 +145,8 @@ impl Registry {
             .map(|canary| self.plan_share(canary, share, change))
             .collect::<Result<_, _>>()?;
 
-        // This is the first step. The controls still have all their calls, so their capacity now is
-        // what later steps compare with.
+        // Record the controls' capacity before the first step takes traffic from them. Later steps
+        // compare against it.
         if rollout.step.is_none() {
             for canary in &mut rollout.canaries {
                 canary.control_capacity = self.control_capacity(canary);
@@ -143,7 +158,7 @@ impl Registry {
 
         rollout.resumed_from = Cause::None;
         rollout.stepped_back_from = match rollout.position() {
-            // After several steps back, a return leads to the position before the first of them.
+            // After several consecutive steps back, keep the original position to return to.
             Some(from) if from > step => rollout.stepped_back_from.or(Some(from)),
             _ => None,
         };
@@ -160,7 +175,7 @@ impl Registry {
         Ok(output)
     }
 
-    /// Takes all calls from all canaries, or changes nothing.
+    /// Atomically rolls back every canary.
     fn roll_back(
         &mut self,
         at: Position,
@@ -179,7 +194,7 @@ impl Registry {
         Ok(output)
     }
 
-    /// Changes the state but not the weights. The history of each service gets an entry.
+    /// Changes the rollout's state without touching the weights, and records it in the history.
     fn set_state(
         &mut self,
         at: Position,
@@ -198,7 +213,7 @@ impl Registry {
         output
     }
 
-    /// Adds the state of a rollout to the history of each of its services.
+    /// Records the rollout's state in each service's history.
     fn record_state(&mut self, at: Position, rollout: &Rollout, change: &Change) -> Vec<Event> {
         let note = |canary: &Canary| {
             let service = self.service_mut(&canary.service)?;
@@ -209,7 +224,7 @@ impl Registry {
         notes.map(Event::RouteChanged).collect()
     }
 
-    /// Stores a changed rollout, and returns it as the outcome.
+    /// Stores the updated rollout and wraps it in an outcome.
     fn finish(&mut self, at: Position, rollout: Rollout, output: Output<RouteUpdate>) -> Output {
         let rollout = self.store(at, rollout);
         output.map(|routed| Outcome::Rollout {
@@ -219,7 +234,7 @@ impl Registry {
         })
     }
 
-    /// Stores a rollout at a new revision, with the notifications about its change.
+    /// Stores a rollout at a new revision, queuing a notification if one is due.
     fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
         rollout.revision = at.revision();
         rollout.notify(self.rollouts.get(rollout.id).map(Arc::as_ref));
@@ -229,8 +244,8 @@ impl Registry {
         rollout
     }
 
-    /// Gives a canary the highest release number of its service. A canary counts as newer than its
-    /// controls, also if it was shipped before them.
+    /// Marks the canary as its service's newest release, even if it first shipped before its
+    /// controls.
     fn make_newest(&mut self, canary: &Canary) {
         if let Some(service) = self.service_mut(&canary.service) {
             let number = service.next_release_number();
@@ -240,7 +255,7 @@ impl Registry {
         }
     }
 
-    /// Plans the weights that give a canary `share`, in parts per 10,000.
+    /// Plans the weights that give a canary `share` basis points.
     fn plan_share(
         &self,
         canary: &Canary,
@@ -251,8 +266,8 @@ impl Registry {
         let group = canary.group.clone();
         let target = match share {
             WHOLE => Target::SwitchTo(group),
-            // The canary has all calls, so the controls have no weights that could be scaled. They
-            // share the rest in the proportion that a rollback would give them.
+            // With the canary at 100%, there are no control weights to scale, so use the
+            // proportions that a rollback would restore.
             _ if current.weights.only() == Some(&group) => {
                 let earlier = self.plan_roll_back(canary, false)?.new;
                 let share = BasisPoints::new(share)?;
@@ -280,9 +295,8 @@ impl Registry {
             rules: None,
         };
 
-        // A shift refuses a group that was rolled back, unless it is a retry. That check is not
-        // needed here: the start of the rollout has checked earlier rollbacks of the group, and a
-        // later rollback ends the rollout.
+        // Set `retry` to skip the check for rolled-back groups. It already ran when the rollout
+        // started, and any later rollback would have ended the rollout.
         let change = Change {
             retry: true,
             ..change.clone()
@@ -297,7 +311,6 @@ impl Registry {
         Ok(planned)
     }
 
-    /// Plans the rollback of one canary.
     fn plan_roll_back(&self, canary: &Canary, force: bool) -> Result<RoutePlan, Rejection> {
         let request = RollbackTarget {
             service: canary.service.clone(),
@@ -308,12 +321,12 @@ impl Registry {
             Ok((service, current)) if service.group(&canary.group).is_some() => {
                 rollback::plan(service, current, &request, force)
             }
-            // A group that is gone has no calls, so there is nothing to take back.
+            // The group no longer exists, so there is nothing to roll back.
             _ => Ok(RoutePlan::default()),
         }
     }
 
-    /// Applies one plan for each canary.
+    /// Commits `plans`, which must contain one plan per canary, in the same order.
     fn commit_plans(
         &mut self,
         at: Position,
@@ -333,7 +346,7 @@ impl Registry {
         output
     }
 
-    /// The result of a command that changes no route.
+    /// Returns the output for a command that doesn't change any routes.
     fn no_change(&mut self, at: Position) -> Output<RouteUpdate> {
         self.commit(at, &[], Vec::new(), &Change::default())
     }
@@ -343,7 +356,7 @@ impl Registry {
         service.map_or(0, |service| service.capacity_of(&canary.controls))
     }
 
-    /// The current weight of a canary, in parts per 10,000.
+    /// Returns a canary's current weight in basis points.
     pub fn canary_weight(&self, canary: &Canary) -> u32 {
         let service = self.service(&canary.service);
         service.map_or(0, |service| service.weight(&canary.group))
@@ -351,11 +364,11 @@ impl Registry {
 }
 
 impl Rollout {
-    /// Sets a new state, and clears the fields that applied only to the old one.
+    /// Transitions to `state`, clearing fields that only applied to the previous state.
     fn enter(&mut self, state: State, finding: Finding, change: &Change) {
         if self.state == State::Completed {
-            // The canaries had all calls, which is the position after the last step. `step` must
-            // record that, because the state will no longer show it.
+            // `Completed` implies a position one past the last step. Save that in `step` before
+            // leaving the state.
             self.step = Some(self.plan.steps.len() as u32);
         }
 
@@ -384,7 +397,8 @@ fn operator_finding(verb: &str, change: &Change) -> Finding {
     Finding::new(Cause::Operator, message)
 }
 
-/// Rewords [`Rejection::TooFewReady`]. It suggests `min_ready`, which a rollout does not have.
+/// Converts [`Rejection::TooFewReady`] so that it doesn't suggest `min_ready`, which rollouts don't
+/// support.
 fn without_min_ready(rejection: Rejection) -> Rejection {
     match rejection {
         Rejection::TooFewReady(shortage) => {

@@ -1,5 +1,4 @@
-//! Changes the routes of one or several services, all or none. A repeated
-//! request changes them only once.
+//! Applies shifts and rollbacks atomically across services, deduplicating retries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,7 +42,7 @@ impl Registry {
         self.execute_once(at, change, &operations, replay, execute)
     }
 
-    /// Plans a shift of all its services, and applies it only if each plan is accepted.
+    /// Plans the shift for every service, and commits only if all plans succeed.
     fn execute_shift(
         &mut self,
         at: Position,
@@ -58,7 +57,7 @@ impl Registry {
                 self.current(&service_shift.service, service_shift.expected)?;
             self.check_shift_in_rollout(service_shift)?;
 
-            // A retry ends the teardown of the groups that get weight, if that is possible.
+            // With `retry`, cancel the target groups' teardowns where possible.
             let without_teardown = if change.retry {
                 service.without_teardown(&shift::named_groups(&service_shift.target))
             } else {
@@ -73,7 +72,7 @@ impl Registry {
             restored.extend(without_teardown);
         }
 
-        // The services are replaced only now, because a refused plan must change nothing.
+        // Store the canceled teardowns only now, so that a rejected plan has no side effects.
         for service in restored {
             self.services
                 .insert(service.name().clone(), Arc::new(service));
@@ -109,7 +108,7 @@ impl Registry {
         self.execute_once(at, change, &operations, replay, execute)
     }
 
-    /// Plans a rollback of all its services, and applies it only if each plan is accepted.
+    /// Plans the rollback for every service, and commits only if all plans succeed.
     fn execute_rollback(
         &mut self,
         at: Position,
@@ -135,7 +134,7 @@ impl Registry {
         Ok(output.map(Outcome::RolledBack))
     }
 
-    /// The reason why a service has no route.
+    /// Returns the error that explains why a service has no route.
     pub fn missing_route(&self, name: &ServiceName) -> Missing {
         match self.service(name) {
             Some(service) if service.history.is_empty() => Missing::Route(name.clone()),
@@ -143,7 +142,7 @@ impl Registry {
         }
     }
 
-    /// Returns a service and its route, if the route has the expected revision.
+    /// Returns a service and its route, checking the route revision against `expected` if set.
     pub(crate) fn current(
         &self,
         name: &ServiceName,
@@ -156,7 +155,7 @@ impl Registry {
         Ok((service, route))
     }
 
-    /// The answer to a request that was answered before.
+    /// Reconstructs the response to a request that was already applied.
     pub(crate) fn replay_route_update(
         &self,
         names: &[&ServiceName],
@@ -206,14 +205,14 @@ impl Registry {
             let (Some(new), Some(service)) = (plan.new, self.service_mut(name)) else {
                 continue;
             };
-            // Callers follow this route already. It is confirmed, but the history gets no entry.
+            // If callers already follow this route, confirm it without adding a history entry.
             if plan.rolled_back.is_empty() && service.confirm(&new.route) {
                 continue;
             }
 
-            // A new route ends the reports after a restore. But a rollback that only marks groups
-            // does not decide between a restored route and a reported one, so it keeps the known
-            // route.
+            // After a restore, setting a route stops the service from accepting reported routes. A
+            // rollback that leaves the weights alone hasn't chosen a route, so preserve
+            // `known_route`.
             let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
             let only_marks =
                 !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
@@ -226,7 +225,7 @@ impl Registry {
                     group.rolled_back_by = Some(Arc::clone(&route_change));
                 }
             }
-            // A group without instances may have been kept only because of a rule that is gone now.
+            // Clean up empty groups that were only kept alive by a removed rule.
             for group in route_change
                 .before
                 .iter()
@@ -255,7 +254,7 @@ impl Registry {
         }
     }
 
-    /// The revision of the newest route among some services.
+    /// Returns the latest route revision among the given services.
     pub(crate) fn newest_route<'a>(
         &self,
         names: impl IntoIterator<Item = &'a ServiceName>,
@@ -288,8 +287,7 @@ pub(crate) fn check_expected_revision(
     }
 }
 
-/// Checks that a change names 1 to [`SERVICES_PER_CHANGE_MAX`] services, and
-/// each of them once.
+/// Checks that a request lists 1 to [`SERVICES_PER_CHANGE_MAX`] services, with no duplicates.
 pub(crate) fn unique<'a>(
     names: impl ExactSizeIterator<Item = &'a ServiceName>,
     field: &str,
@@ -297,14 +295,14 @@ pub(crate) fn unique<'a>(
     let count = names.len();
     if count == 0 || count > SERVICES_PER_CHANGE_MAX {
         let value = format_args!("{count} services");
-        return Err(Invalid::new(field, value, "must name 1 to 64 services"));
+        return Err(Invalid::new(field, value, "must list 1 to 64 services"));
     }
 
     let mut seen = BTreeSet::new();
     let mut unique = Vec::with_capacity(count);
     for name in names {
         if !seen.insert(name) {
-            return Err(Invalid::new(field, name, "must name each service once"));
+            return Err(Invalid::new(field, name, "must not contain duplicate services"));
         }
         unique.push(name);
     }

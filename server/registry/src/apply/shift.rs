@@ -1,4 +1,4 @@
-//! Plans a shift: the new route, and the warnings.
+//! Plans a shift's new route and warnings without modifying the registry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +14,20 @@ use crate::model::route::{BasisPoints, Route, Weights, even_share};
 use crate::model::rule::Rule;
 use crate::model::service::{NewRoute, Service};
 
-/// The maximum number of groups that an error lists.
+/// Maximum number of groups to list in an error.
 const GROUPS_LISTED_MAX: usize = 10;
 
-/// The planned change of one service's route.
+/// A planned route change for one service.
 #[derive(Debug, Default)]
 pub(crate) struct RoutePlan {
-    /// The requested route, which may equal the current one. `None` if the request decides nothing.
+    /// The route to set, or to confirm if it's already current. `None` if there is nothing to do.
     pub(crate) new: Option<NewRoute>,
-    /// The groups that the change takes back.
+    /// The groups to mark as rolled back.
     pub(crate) rolled_back: Vec<GroupName>,
-    /// Warnings for the operator.
     pub(crate) warnings: Vec<Notice>,
 }
 
-/// Plans a shift of a service.
+/// Plans one service's shift.
 pub(crate) fn plan(
     service: &Service,
     current: &Route,
@@ -76,9 +75,8 @@ pub(super) fn plan_weights(
         warnings.extend(guard.check(current, &route, request, change.force)?);
     }
 
-    // A request for the current route confirms that route, and reported routes then no longer
-    // count. A job that only sets the same policy again and again must not have that effect,
-    // because it does not decide about the weights.
+    // Requesting the current weights confirms the route, which disables route recovery. A job that
+    // keeps reapplying the same policy says nothing about the weights, so it must not confirm them.
     let sets_route = !is_same || request.target != Target::Keep;
     let new = NewRoute {
         route: Arc::new(route),
@@ -92,7 +90,7 @@ pub(super) fn plan_weights(
     })
 }
 
-/// The error for a group that a service does not have.
+/// Builds a not-found error that lists the service's existing groups.
 pub(crate) fn unknown_group(service: &Service, group: &GroupName) -> Rejection {
     let known = service.groups().map(|group| group.name.clone());
     Rejection::NotFound(Missing::Group {
@@ -102,7 +100,7 @@ pub(crate) fn unknown_group(service: &Service, group: &GroupName) -> Rejection {
     })
 }
 
-/// Checks each group that gets weight.
+/// Checks that every group in `target` is allowed to receive traffic.
 pub(crate) fn check_groups(
     service: &Service,
     target: &Target,
@@ -113,7 +111,7 @@ pub(crate) fn check_groups(
         .try_for_each(|name| check_group(service, name, retry))
 }
 
-/// The groups to which a target gives weight.
+/// Returns the groups that `target` explicitly gives weight to.
 pub(crate) fn named_groups(target: &Target) -> Vec<&GroupName> {
     match target {
         Target::Weights(weights) => weights.iter().map(|(group, _)| group).collect(),
@@ -122,7 +120,7 @@ pub(crate) fn named_groups(target: &Target) -> Vec<&GroupName> {
     }
 }
 
-/// Checks that a group exists, is not being torn down, and is not rolled back.
+/// Checks that a group exists and isn't remote, retiring or (unless `retry` is set) rolled back.
 fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), Rejection> {
     match service.group(name) {
         None => Err(unknown_group(service, name)),
@@ -142,7 +140,8 @@ fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), R
     }
 }
 
-/// Checks the group of a new rule. Returns a warning if it has no ready instance.
+/// Validates a new rule's target group, returning a warning if it's accepted with no ready
+/// instances.
 fn check_rule(
     service: &Service,
     rule: &Rule,
@@ -155,28 +154,29 @@ fn check_rule(
         return Ok(None);
     }
 
-    // A rule with a fallback is accepted, because its calls follow the weights and none fails. An
-    // operator adds the fallback exactly when the group is down.
+    // A rule with fallback is safe, because its requests follow the weights instead of failing.
+    // Operators also tend to add the fallback precisely when the group is down.
     if !change.force && !rule.fallback {
         return Err(Rejection::RuleWithoutInstance {
             service: service.name().clone(),
             group: group.clone(),
         });
     }
-    let warning = format!("group {group} has no ready instance for the rule `{rule}`");
+    let warning = format!("group {group} has no ready instances to serve rule `{rule}`");
     Ok(Some(warning))
 }
 
-/// Warns if the group of a new rule was rolled back. The rule suspends the rollback, so the group
-/// can also get calls that the rule does not match.
+/// Warns if a new rule targets a rolled-back group.
+///
+/// The rule suspends the rollback, which makes the group eligible for fallback traffic too.
 fn suspends_rollback(service: &Service, group: &GroupName) -> Option<String> {
     service.group(group)?.rolled_back_by.as_ref()?;
     Some(format!(
-        "group {group} was rolled back. While it has a rule, it can also get fallback calls"
+        "group {group} was rolled back, but can receive fallback traffic while a rule targets it"
     ))
 }
 
-/// The new weights for a target, and the kind of the change.
+/// Resolves `target` to concrete weights and the kind of change to record.
 pub(super) fn resolve(
     service: &Service,
     current: &Route,
@@ -208,8 +208,10 @@ pub(super) fn resolve(
     }
 }
 
-/// The even share of `group`. Fails if no other group with weight has ready
-/// capacity. The error says whether there are other groups with weight.
+/// Returns a share for `group` that is proportional to its ready capacity.
+///
+/// Fails with `true` if the other weighted groups have no ready capacity, or `false` if there
+/// aren't any.
 fn even_canary_share(
     current: &Route,
     group: &GroupName,
@@ -224,8 +226,7 @@ fn even_canary_share(
     Ok(even_share(ready(group), capacity))
 }
 
-/// Warns of groups that lose their weight because a canary leaves them a share
-/// that rounds to 0.
+/// Warns about groups whose share rounds down to 0 when making room for a canary.
 fn rounding_warnings(current: &Route, new: &Weights, target: &Target) -> Vec<String> {
     let Target::Canary { group, .. } = target else {
         return Vec::new();
@@ -240,7 +241,7 @@ fn rounding_warnings(current: &Route, new: &Weights, target: &Target) -> Vec<Str
         .filter(|(name, _)| new.get(name) == 0)
         .map(|(name, weight)| {
             let had = percent(weight);
-            format!("group {name} had {had}% and gets 0%: its part of the rest rounds to 0")
+            format!("group {name} drops from {had}% to 0% due to rounding")
         })
         .collect()
 }

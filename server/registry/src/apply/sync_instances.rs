@@ -1,4 +1,4 @@
-//! Makes the instances of a source equal to the set that it sent.
+//! Reconciles the registry with the instances that a source reports.
 
 mod difference;
 
@@ -37,13 +37,12 @@ impl Registry {
         let name = &request.service;
         let mut events = Vec::new();
 
-        // A link owns no service, so it neither claims one nor restores its route.
+        // Links don't own services, so they can't claim one or restore its route.
         let is_owner = !request.source.is_link();
         let mut changed = is_owner && self.claim(at, request, &mut events);
 
-        // Instances are added before others are removed. A group that is being torn down ends with
-        // its last instance. In the other order, a replacement of all its instances would end the
-        // group, and then create it again without the teardown.
+        // Add before removing. A retiring group is deleted with its last instance, so replacing all
+        // of its instances in the opposite order would recreate the group and lose its teardown.
         let mut added = Vec::new();
         let mut rejected = Vec::new();
         for instance in &request.put {
@@ -72,10 +71,9 @@ impl Registry {
             self.reconcile_synced_route(at, request, &mut events);
         }
 
-        // An instance whose update was refused is removed too. Otherwise the registry would keep
-        // its old status, which may no longer be true.
-        let refused_ids = rejected.iter().map(|(id, _)| id);
-        let unwanted: Vec<&InstanceId> = request.remove.iter().chain(refused_ids).collect();
+        // Also remove instances whose update was rejected, rather than keep a stale status.
+        let rejected_ids = rejected.iter().map(|(id, _)| id);
+        let unwanted: Vec<&InstanceId> = request.remove.iter().chain(rejected_ids).collect();
         let gone = self.matching_instances(name, &unwanted, |instance| {
             instance.is_from_source(&request.source)
         });
@@ -99,8 +97,9 @@ impl Registry {
         })
     }
 
-    /// Restores the route that a source reports, or creates the first route of the service. Does
-    /// nothing unless the service allows a namespace of the source.
+    /// Restores the route reported by a source, or creates the service's first route.
+    ///
+    /// Does nothing unless one of the source's namespaces is allowed.
     fn reconcile_synced_route(
         &mut self,
         at: Position,
@@ -132,8 +131,10 @@ impl Registry {
         }
     }
 
-    /// Removes synced instances. Callers do not keep them as a last resort, because their addresses
-    /// may soon belong to other services.
+    /// Removes synced instances.
+    ///
+    /// Their addresses may soon be reassigned to other services, so this also tells callers not to
+    /// keep them as a last resort.
     pub(super) fn remove_synced(
         &mut self,
         at: Position,
@@ -152,7 +153,7 @@ impl Registry {
         self.remove(at, time, kind, name, &ids.iter().collect::<Vec<_>>())
     }
 
-    /// The ids among `ids` for which the service has an instance that `is_wanted` accepts.
+    /// Filters `ids` down to registered instances that match `is_wanted`.
     fn matching_instances(
         &self,
         name: &ServiceName,
@@ -166,8 +167,10 @@ impl Registry {
             .collect()
     }
 
-    /// Gives a new service to the namespace of its oldest instance. After a loss of data, allows
-    /// the namespaces that were allowed before. Returns whether a namespace is new.
+    /// Assigns a new service to its oldest instance's namespace, or restores its allowlist after
+    /// data loss.
+    ///
+    /// Returns whether any namespace was added.
     fn claim(&mut self, at: Position, request: &SyncInstances, events: &mut Vec<Event>) -> bool {
         let name = &request.service;
         let Some(oldest) = request.put.first() else {
@@ -187,14 +190,14 @@ impl Registry {
 
         let mut is_new = false;
         for from in namespaces.iter().map(|namespace| request.from(namespace)) {
-            // At a limit the namespace is not allowed, and its instances are refused.
+            // If a limit is reached, skip the namespace. Its instances are rejected later.
             if self.allow(name, &from) != Ok(true) {
                 continue;
             }
             is_new = true;
 
-            // The registry cannot check what a source reports about the time before the loss. It
-            // records the change, so that operators can check it.
+            // The source's claim about the old allowlist can't be verified, so record it for
+            // operators to audit.
             if !is_unclaimed {
                 let mut change = Change {
                     at: request.at,
@@ -202,7 +205,7 @@ impl Registry {
                 };
                 change.author.identity = request.identity.clone();
                 let description =
-                    format!("allow {from} in service {name}, as before the loss of data");
+                    format!("allow {from} in service {name} (recovered after data loss)");
                 events.push(Event::ClusterChanged(self.record_at(
                     at,
                     description,
@@ -213,28 +216,30 @@ impl Registry {
         is_new
     }
 
-    /// Checks the rules for links. A link fills only the group with its own name, and only in a
-    /// service that has a route here. No other source fills such a group.
+    /// Enforces the restrictions on links.
+    ///
+    /// A link can only add instances to the group named after it, in a service that already has a
+    /// local route. No other source can use that group.
     fn check_link(&self, request: &SyncInstances, new: &SyncedInstance) -> Result<(), Rejection> {
         let is_link = request.source.is_link();
         if !is_link && new.group.is_remote() {
             Err(Rejection::GroupRemote(new.group.clone()))
         } else if is_link && new.group.as_str() != request.source.as_str() {
-            Err(Invalid::new("group", &new.group, "must be the name of the link").into())
+            Err(Invalid::new("group", &new.group, "must match the link's name").into())
         } else if is_link
             && self
                 .service(&request.service)
                 .and_then(Service::route)
                 .is_none()
         {
-            let rule = "must have had a ready instance in this region before a link can fill it";
+            let rule = "must have had a ready instance in this region before a link can import it";
             Err(Invalid::new("service", &request.service, rule).into())
         } else {
             Ok(())
         }
     }
 
-    /// Adds or changes one instance. Returns it if it is new in its group.
+    /// Adds or updates an instance, returning it if it's new to its group.
     fn put(
         &mut self,
         at: Revision,
@@ -304,7 +309,7 @@ impl SyncInstances {
         }
     }
 
-    /// Whether the service has this instance, exactly as described.
+    /// Returns whether `instance` is already registered and up to date.
     fn is_registered(&self, service: &Service, instance: &SyncedInstance) -> bool {
         service.instance(&instance.id).is_some_and(|old| {
             old.address == instance.address
@@ -318,7 +323,7 @@ impl SyncInstances {
     }
 }
 
-/// The declared status of an instance, and whether it is SUSPECT.
+/// Splits a synced status into a declared status and a SUSPECT flag.
 fn status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
     match instance.status {
         Status::Draining => (DeclaredStatus::Draining, false),
@@ -328,8 +333,10 @@ fn status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
     }
 }
 
-/// Records the start of a rolling update in the history: a new Pod has a template that no other Pod
-/// of its workload in the group has. Only groups with weight are considered.
+/// Adds a history entry if `new` starts a rolling update of an active group.
+///
+/// This is detected when a new Pod's template differs from that of every other Pod in the same
+/// workload and group.
 fn record_rolling_update(
     service: &mut Service,
     at: Revision,
@@ -358,7 +365,7 @@ fn record_rolling_update(
         return;
     }
 
-    let reason = "not judged: Kubernetes replaces the Pods of this group";
+    let reason = "Kubernetes is replacing this group's Pods without canary analysis";
     let mut change = Change {
         reason: Reason::parse(reason).unwrap_or_default(),
         at: request.at,
@@ -369,7 +376,7 @@ fn record_rolling_update(
     service.record_change(at, ChangeKind::RollingUpdate, group, &change);
 }
 
-/// Stores an instance in place of the one with its id. Returns it if it is new in its group.
+/// Inserts or replaces an instance, returning it if it's new to its group.
 fn replace(
     service: &mut Service,
     at: Revision,
@@ -384,8 +391,8 @@ fn replace(
     let attributes = service.share(&new.id, request.attributes(new));
 
     let before = service.remove_instance(&new.id, request.at);
-    // Within its group, an instance keeps its lease, its capacity override and the times of its
-    // status. In another group, it counts as a new instance.
+    // An update within a group preserves the lease, capacity override and status timestamps. An
+    // instance that changes groups is treated as new.
     let in_same_group = before.as_ref().filter(|old| *old.group() == new.group);
 
     let member = BatchInstance {
@@ -422,7 +429,7 @@ fn replace(
     Some(instance)
 }
 
-/// The event that an instance with a lease would have for this change of its status.
+/// Maps a synced instance's status change to the equivalent lease event.
 fn status_event(name: &ServiceName, at: Revision, old: &Instance, new: &Instance) -> Option<Event> {
     let key = new.lease_key(name);
     match (old.status(), new.status()) {
@@ -434,7 +441,7 @@ fn status_event(name: &ServiceName, at: Revision, old: &Instance, new: &Instance
     }
 }
 
-/// Restores the route and the teardowns of a service of a lost cluster.
+/// Restores a service's route and in-progress teardowns after data loss.
 fn restore(
     service: &mut Service,
     at: Revision,
@@ -456,8 +463,8 @@ fn restore(
         return;
     }
     for name in &known.retiring {
-        // A source must not stop instances that it does not own. So it restores a teardown only if
-        // all instances of the group come from this source.
+        // Only restore a teardown if this source owns the whole group, so that it can't stop anyone
+        // else's instances.
         let owns_all_instances = service
             .instances()
             .filter(|instance| instance.group() == name)

@@ -1,5 +1,8 @@
-//! Tears down a group: its rules end, its instances must stop, and the group is removed with the
-//! last one. The registry cannot stop synced instances, so they drain until they are gone.
+//! Tears down groups.
+//!
+//! A teardown removes the group's rules and tells its instances to stop. The group is deleted when
+//! the last one leaves. The registry can't stop synced instances, so it drains them until their
+//! source removes them.
 
 mod selection;
 
@@ -26,12 +29,13 @@ use crate::model::source::Origin;
 use crate::model::state::Registry;
 use crate::model::timestamp::saturating_millis;
 
-/// The maximum number of workloads that a warning lists.
+/// Maximum number of workloads to list in a warning.
 const WORKLOADS_LISTED_MAX: usize = 5;
 
 impl Teardown {
-    /// Returns `end_streams_after` as it survives encoding, so that the state is the same whether
-    /// or not the command has been through the log.
+    /// Returns `end_streams_after` truncated to its encoded precision.
+    ///
+    /// This keeps the state identical whether or not the command was round-tripped through the log.
     fn encoded_end_streams_after(&self) -> Duration {
         Duration::from_millis(saturating_millis(self.end_streams_after))
     }
@@ -79,7 +83,7 @@ impl Registry {
         self.execute_once(at, &request.change, &operations, replay, execute)
     }
 
-    /// Checks a teardown that was not answered before, and carries it out.
+    /// Validates and applies a teardown that isn't a retry.
     fn tear_down(&mut self, at: Position, request: &Teardown) -> Result<Output, Rejection> {
         let service = self
             .service(&request.service)
@@ -102,7 +106,7 @@ impl Registry {
         }
         let instances = groups.iter().map(|name| leased_count(service, name)).sum();
 
-        // If the same teardown is already under way, there is nothing to check or to change.
+        // Repeating a teardown that is already in progress is a no-op.
         let mut selected = groups.iter().filter_map(|name| service.group(name));
         let is_in_progress = selected.all(|group| {
             group.retiring && group.end_streams_after == request.encoded_end_streams_after()
@@ -157,8 +161,9 @@ impl Registry {
         dedup_service_events(events.collect())
     }
 
-    /// Marks the group as retiring, and tells its instances to leave. If the group still has
-    /// weight, the service ends.
+    /// Marks a group as retiring and tells its instances to stop.
+    ///
+    /// If the group still has weight, this removes the whole service.
     fn retire(&mut self, at: Position, request: &Teardown, name: &GroupName) -> Vec<Event> {
         let Some(service) = self.service_mut(&request.service) else {
             return Vec::new();
@@ -167,8 +172,8 @@ impl Registry {
         let mut events = Vec::with_capacity(2);
         let ends_service = service.weight(name) > 0;
 
-        // These instances start to leave now. They are collected before the group is marked,
-        // because afterwards all its instances count as leaving.
+        // Collect these before marking the group as retiring, after which all of its instances
+        // count as leaving.
         let newly_leaving: Vec<LeaseKey> = service
             .instances()
             .filter(|instance| instance.group() == name && !service.is_leaving(instance))
@@ -213,9 +218,10 @@ impl Registry {
 }
 
 impl Service {
-    /// A copy of the service in which the teardown of `groups` is cancelled. That is possible only
-    /// for groups whose instances are all synced, because a teardown does not stop those. `None` if
-    /// no teardown can be cancelled.
+    /// Returns a copy of the service with the teardown of `groups` canceled.
+    ///
+    /// This only works for groups made up entirely of synced instances, which a teardown doesn't
+    /// stop. Returns `None` if no group qualifies.
     pub(super) fn without_teardown(&self, groups: &[&GroupName]) -> Option<Service> {
         let mut restored = None;
         for name in groups {
@@ -233,15 +239,14 @@ impl Service {
                 .instances()
                 .filter(|instance| instance.group() == *name)
             {
-                // The event that `edit` returns is ignored: it is about leases, and synced
-                // instances have none.
+                // Synced instances have no leases, so the returned lease event can be ignored.
                 service.edit(instance.id(), |instance| instance.is_torn_down = false);
             }
         }
         restored
     }
 
-    /// Sets the synced instances of a group to DRAINING.
+    /// Marks a group's synced instances as DRAINING.
     pub(super) fn drain_synced(&mut self, group: &GroupName) -> Vec<Event> {
         let ids: Vec<InstanceId> = self
             .instances()
@@ -258,13 +263,13 @@ impl Service {
     }
 }
 
-/// The number of instances in a group that have registered themselves.
+/// Counts a group's self-registered instances.
 fn leased_count(service: &Service, group: &GroupName) -> u32 {
     let leased = service.leased_instances();
     leased.filter(|instance| instance.group() == group).count() as u32
 }
 
-/// A warning that names what an operator must delete, if the group has synced instances.
+/// Tells the operator which workloads to delete, if the group has synced instances.
 fn synced_instances_warning(service: &Service, group: &GroupName) -> Option<String> {
     let origins: BTreeSet<_> = service
         .instances()
@@ -278,7 +283,7 @@ fn synced_instances_warning(service: &Service, group: &GroupName) -> Option<Stri
     let name = |origin: &&Origin| {
         let mut others = service.instances().filter(|other| other.group() != group);
         if others.any(|other| other.origin() == Some(origin)) {
-            format!("only this group of {origin}, which also runs another one")
+            format!("this group's instances of {origin} (which also runs another group)")
         } else {
             origin.to_string()
         }
@@ -293,12 +298,13 @@ fn synced_instances_warning(service: &Service, group: &GroupName) -> Option<Stri
     }
 
     Some(format!(
-        "Trimtab does not stop the instances of a source. They get no new calls, and {group} stays RETIRING while it has any. Delete {}",
+        "Trimtab drains synced instances but can't stop them, so {group} stays RETIRING until \
+         you delete {}",
         workloads.join(", ")
     ))
 }
 
-/// Removes the rules of the groups. That is a route change, if they have any.
+/// Removes any rules that target `groups`, recording a route change if there were some.
 fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], change: &Change) {
     let route = service.route();
     let Some(route) = route.filter(|route| groups.iter().any(|name| route.rules.targets(name)))
@@ -312,15 +318,14 @@ fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], chang
         restored: None,
     };
 
-    // `set_route` clears the known route, which would end the reports after a restore. A teardown
-    // does not decide between a restored route and a reported one, so the known route is put back.
+    // `set_route` clears `known_route`, which stops the service from accepting reported routes
+    // after a restore. A teardown hasn't chosen a route, so preserve it.
     let known_route = service.known_route.take();
     service.set_route(at.revision(), new, change);
     service.known_route = known_route;
 }
 
-/// Refuses the teardown of a group with weight. `force` allows it for the last
-/// group, which ends the service.
+/// Rejects tearing down a group that has weight, unless it's the last group and `force` is set.
 fn check_weight(service: &Service, name: &GroupName, force: bool) -> Result<(), Rejection> {
     let weight = service.weight(name);
     let mut others = service.groups().filter(|group| group.name != *name);

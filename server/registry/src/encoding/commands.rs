@@ -1,4 +1,4 @@
-//! The fields of commands.
+//! Wire format for commands.
 
 use super::{
     DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, unknown,
@@ -200,7 +200,7 @@ message!(AdjustInstance {
     5 change: Option<Wire<Change>> = [message, optional],
 });
 
-/// The fields of a [`Target`]. One of the first three is set, or `keep`.
+/// Wire form of [`Target`]. Exactly one of `weights`, `switch_to`, `canary` and `keep` is set.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TargetFields {
     #[prost(message, optional, tag = 1)]
@@ -209,7 +209,7 @@ pub(crate) struct TargetFields {
     switch_to: Option<String>,
     #[prost(string, optional, tag = 3)]
     canary: Option<String>,
-    /// In parts per 10,000. 0: [`Share::Even`].
+    /// The share in basis points, or 0 for [`Share::Even`].
     #[prost(uint32, tag = 4)]
     canary_share: u32,
     #[prost(bool, tag = 5)]
@@ -273,7 +273,8 @@ impl Field<TargetFields> for Target {
 
 required_message!(Target);
 
-/// The fields of an [`Adjustment`]. One of the last three is set, or `drain`.
+/// Wire form of [`Adjustment`]. Exactly one field is set, except that `drain_for` can accompany
+/// `drain`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct AdjustmentFields {
     #[prost(bool, tag = 1)]
@@ -282,7 +283,7 @@ pub(crate) struct AdjustmentFields {
     drain_for: Option<u64>,
     #[prost(bool, tag = 3)]
     undrain: bool,
-    /// 0: the capacity that the instance registered.
+    /// The capacity override, or 0 to clear it.
     #[prost(uint32, optional, tag = 4)]
     capacity: Option<u32>,
     #[prost(int64, optional, tag = 5)]

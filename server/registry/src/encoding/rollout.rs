@@ -1,4 +1,4 @@
-//! The fields of rollouts and of their commands.
+//! Wire format for rollouts and rollout commands.
 
 use prost::bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The fields of rules.
+//! Wire format for routing rules.
 
 use super::{DecodeError, Field, Message, Wire, message, oneof, required_message, unknown};
 use crate::model::rule::{Condition, Rule, Rules, ValueMatch};
@@ -16,7 +16,7 @@ oneof!(ValueMatch {
     3 Present,
 });
 
-/// The fields of a [`Condition`]. One of the first three is set.
+/// Wire form of [`Condition`]. Exactly one of `header`, `cookie` and `path_prefix` is set.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ConditionFields {
     #[prost(string, optional, tag = 1)]
@@ -72,7 +72,7 @@ impl Field<Vec<Wire<Rule>>> for Rules {
     }
 }
 
-/// The fields of [`Rules`] where an empty list differs from an absent one.
+/// Wraps [`Rules`] in a message, to distinguish an empty list from an absent one.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct RulesFields {
     #[prost(message, repeated, tag = 1)]

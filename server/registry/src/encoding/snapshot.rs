@@ -1,4 +1,4 @@
-//! The whole registry as a value that can be stored and sent.
+//! Registry snapshots, for storage and for transfer between replicas.
 
 use std::sync::Arc;
 
@@ -16,8 +16,7 @@ use crate::model::state::Registry;
 use crate::model::state::address_index::AddressIndex;
 use crate::model::state::outcome_hash::OutcomeHash;
 
-/// The registry at one position. Creating a snapshot only copies pointers. Later changes of the
-/// registry do not change it.
+/// An immutable copy of the registry at one log position. Creating one only copies pointers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     pub(crate) applied: Position,
@@ -29,29 +28,30 @@ pub struct Snapshot {
     pub(crate) rollouts: Vec<Arc<Rollout>>,
 }
 
-/// Why a snapshot cannot be used.
+/// An error restoring an inconsistent snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the snapshot at index {} cannot be used: {problem}", .applied.index)]
+#[error("invalid snapshot at index {}: {problem}", .applied.index)]
 pub struct SnapshotError {
-    /// The position in the snapshot.
+    /// The snapshot's log position.
     pub applied: Position,
-    /// The reason.
+    /// A description of the inconsistency.
     pub problem: String,
 }
 
 impl Snapshot {
-    /// The position of the last entry in the snapshot.
+    /// Returns the position of the last entry included in the snapshot.
     pub fn applied(&self) -> Position {
         self.applied
     }
 
-    /// The services by name. Each service was already checked when it was
-    /// decoded.
+    /// Checks snapshot-wide invariants and indexes the services by name.
+    ///
+    /// Individual services were already validated during decoding.
     pub(crate) fn into_services(self) -> Result<OrdMap<ServiceName, Arc<Service>>, SnapshotError> {
         let applied = self.applied;
         let fail = |problem| Err(SnapshotError { applied, problem });
         if self.services.len() > SERVICES_MAX {
-            return fail(format!("it has {} services", self.services.len()));
+            return fail(format!("too many services ({})", self.services.len()));
         }
 
         if let Some(newer) = self
@@ -61,14 +61,14 @@ impl Snapshot {
             .map(|change| change.revision)
             .find(|revision| *revision > applied.revision())
         {
-            return fail(format!("it has something of revision {newer}"));
+            return fail(format!("the cluster history refers to future revision {newer}"));
         }
 
         for rollout in &self.rollouts {
             let id = rollout.id;
             let newest = id.max(rollout.revision);
             if newest > applied.revision() {
-                return fail(format!("rollout {id} has something of revision {newest}"));
+                return fail(format!("rollout {id} refers to future revision {newest}"));
             }
             if let Err(invalid) = rollout.plan.check() {
                 return fail(format!("rollout {id}: {invalid}"));
@@ -80,10 +80,10 @@ impl Snapshot {
             let name = service.name.clone();
             let newest = newest_revision(&service);
             if newest > applied.revision() {
-                return fail(format!("service {name} has something of revision {newest}"));
+                return fail(format!("service {name} refers to future revision {newest}"));
             }
             if services.insert(name.clone(), service).is_some() {
-                return fail(format!("service {name} is in it twice"));
+                return fail(format!("duplicate service {name}"));
             }
         }
         Ok(services)
@@ -91,7 +91,7 @@ impl Snapshot {
 }
 
 impl Registry {
-    /// A snapshot of the current registry.
+    /// Takes a snapshot of the current state.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
             applied: self.applied,
@@ -112,7 +112,8 @@ impl Registry {
     /// Creates a registry from a snapshot.
     ///
     /// # Errors
-    /// The snapshot is inconsistent.
+    ///
+    /// Fails if the snapshot is inconsistent.
     pub fn restore(snapshot: Snapshot) -> Result<Self, SnapshotError> {
         let Snapshot {
             applied,

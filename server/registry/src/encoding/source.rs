@@ -1,4 +1,4 @@
-//! The fields of commands and state of sources.
+//! Wire format for source commands and state.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The fields of snapshots.
+//! Wire format for snapshots.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -37,8 +37,8 @@ use crate::model::validation_error::Invalid;
 message!(Snapshot {
     1 applied: Option<Wire<Position>> = [message, optional],
     2 cluster_version: u32 = [uint32],
-    // Each element is a separately encoded `StoredService`: the messages of all services at once
-    // would take several times the memory of the registry.
+    // Each `StoredService` is encoded separately, because holding all of their prost messages at
+    // once would take several times as much memory as the registry itself.
     3 services: Vec<Bytes> = [bytes = "bytes", repeated],
     4 cluster: Option<Wire<ClusterState>> = [message, optional],
     5 rollouts: Vec<Wire<Rollout>> = [message, repeated],
@@ -308,7 +308,7 @@ message!(Position {
     2 term: u64 = [uint64],
 });
 
-/// The fields of [`Weights`]: groups, and the share of each in parts per 10,000.
+/// Wire form of [`Weights`], as parallel lists of groups and their shares in basis points.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct WeightsFields {
     #[prost(string, repeated, tag = 1)]
@@ -338,7 +338,7 @@ impl Field<WeightsFields> for Weights {
 
 required_message!(Weights);
 
-/// The fields of a [`ChangeKind`]. The last three belong to `Recovered`.
+/// Wire form of [`ChangeKind`]. Only `Recovered` uses the fields other than `kind`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ChangeKindFields {
     #[prost(uint32, tag = 1)]
@@ -417,8 +417,10 @@ impl Field<ChangeKindFields> for ChangeKind {
 
 required_message!(ChangeKind);
 
-/// The fields of an [`Operation`]. One of the optional fields but `policy` and `rules` says what was
-/// asked.
+/// Wire form of [`Operation`].
+///
+/// The variant is determined by which field is set. `policy` and `rules` accompany `target`, and
+/// `instance` accompanies `adjustment`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct OperationFields {
     #[prost(message, optional, tag = 1)]
@@ -519,7 +521,7 @@ scalar! {
         Capacity: |capacity| capacity.get(), Self::new;
         BasisPoints: |points| points.get(), Self::new;
         NonZeroU32: |number| number.get(), |wire| {
-            Self::new(wire).ok_or_else(|| Invalid::new("process_id", wire, "must be above 0"))
+            Self::new(wire).ok_or_else(|| Invalid::new("process_id", wire, "must be nonzero"))
         };
     }
     u64 {
@@ -534,7 +536,7 @@ scalar! {
     }
 }
 
-/// An empty string stands for no group.
+/// Encodes `None` as an empty string.
 impl Field<String> for Option<GroupName> {
     fn to_wire(&self) -> String {
         self.as_ref().map(GroupName::to_string).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! The form in which snapshots contain a service.
+//! A service's snapshot representation, and the consistency checks for loading it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU32;
@@ -18,7 +18,7 @@ use crate::model::route::Route;
 use crate::model::service::Service;
 use crate::model::service::rollback_point::LastRaise;
 
-/// See [`Service`], which has the same fields.
+/// The snapshot representation of a [`Service`].
 pub(crate) struct StoredService {
     pub(crate) name: ServiceName,
     pub(crate) revision: Revision,
@@ -30,8 +30,7 @@ pub(crate) struct StoredService {
     pub(crate) groups: Vec<Group>,
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
     pub(crate) torn_down: VecDeque<GroupName>,
-    /// The distinct attributes of all instances. Each instance refers to them
-    /// by their index in this list.
+    /// Deduplicated attributes, which instances refer to by index.
     pub(crate) attributes: Vec<Arc<SharedAttributes>>,
     pub(crate) instances: Vec<StoredInstance>,
     pub(crate) history: VecDeque<Arc<RouteChange>>,
@@ -44,11 +43,11 @@ pub(crate) struct StoredService {
     pub(crate) canary: Option<GroupName>,
 }
 
-/// See [`Instance`].
+/// The snapshot representation of an [`Instance`].
 pub(crate) struct StoredInstance {
     pub(crate) id: InstanceId,
     pub(crate) address: Address,
-    /// The index in [`StoredService::attributes`].
+    /// An index into [`StoredService::attributes`].
     pub(crate) attributes: u32,
     pub(crate) process_id: Option<NonZeroU32>,
     pub(crate) address_since: Revision,
@@ -143,39 +142,39 @@ impl StoredInstance {
     }
 }
 
-/// A contradiction between the fields of a stored service.
+/// An invariant violation in a stored service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages document the variants")]
 pub enum Inconsistency {
-    #[error("group {name} is in it twice")]
+    #[error("duplicate group {name}")]
     DuplicateGroup { name: GroupName },
-    #[error("instance {id} is in it twice")]
+    #[error("duplicate instance {id}")]
     DuplicateInstance { id: InstanceId },
     #[error("instance {id} has no attributes")]
     MissingAttributes { id: InstanceId },
-    #[error("instance {id} has no group {group}")]
+    #[error("instance {id} refers to unknown group {group}")]
     MissingGroup { id: InstanceId, group: GroupName },
-    #[error("group {name} has {found} instances, not {claimed}")]
+    #[error("group {name} has {found} instances, expected {claimed}")]
     InstanceCount {
         name: GroupName,
         found: u32,
         claimed: u32,
     },
-    #[error("the order of buckets of a route differs from its groups")]
+    #[error("a route's bucket order does not match its weighted groups")]
     BucketOrder,
-    #[error("group {name} has a rule and cannot take its calls")]
+    #[error("a rule targets group {name}, which cannot receive traffic")]
     UnusableRuleGroup { name: GroupName },
-    #[error("group {name} has weight and cannot carry it")]
+    #[error("group {name} has weight but cannot receive traffic")]
     UnusableWeightedGroup { name: GroupName },
-    #[error("there is no group {name} for its weight")]
+    #[error("the weights refer to unknown group {name}")]
     MissingWeightedGroup { name: GroupName },
-    #[error("it has {count} {description}, more than {max}")]
+    #[error("too many {description} ({count}, maximum {max})")]
     OverLimit {
         description: &'static str,
         count: usize,
         max: usize,
     },
-    #[error("its route has no history")]
+    #[error("the route has no history")]
     MissingHistory,
 }
 
@@ -300,7 +299,7 @@ fn check_limits(service: &Service) -> Result<(), Inconsistency> {
     Ok(())
 }
 
-/// All changes of the route that the service stores.
+/// Returns every route change that the service references, including those outside its history.
 fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
     let in_groups = service
         .groups
@@ -319,13 +318,13 @@ fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
         .chain(in_last_raise)
 }
 
-/// The route, and those that a rollback may restore.
+/// Returns the current route and every route that a rollback could restore.
 fn routes(service: &Service) -> impl Iterator<Item = &Arc<Route>> {
     let kept = changes(service).flat_map(|change| change.before.iter().chain([&change.after]));
     service.route.iter().chain(kept)
 }
 
-/// The newest revision that anything in the service has.
+/// Returns the highest revision referenced anywhere in the service.
 pub(crate) fn newest_revision(service: &Service) -> Revision {
     let in_instances = service
         .instances

@@ -1,4 +1,4 @@
-//! Refuses a shift that gives a group more calls than its ready instances can take.
+//! Rejects shifts that would send a group more traffic than its ready instances can handle.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,16 @@ use crate::model::service::Service;
 pub(crate) struct CapacityGuard<'a> {
     service: &'a Service,
     tallies: &'a BTreeMap<GroupName, Tally>,
-    /// The ready capacity that carries the traffic now.
+    /// Estimated capacity needed to serve all of the service's traffic.
     serving_capacity: u64,
 }
 
 impl<'a> CapacityGuard<'a> {
-    /// Creates a guard that compares groups with the capacity that carries the
-    /// traffic of `service` on its `current` route.
+    /// Creates a guard that measures groups against the capacity serving the `current` route.
     ///
-    /// If the route has a single group, this is the group's ready capacity.
-    /// With several groups, two of them may run at full size and together have
-    /// more capacity than the traffic needs. So the guard then uses the ready
-    /// capacity of the last single group, if that is less.
+    /// While traffic is split, several groups may be running at full size, so their combined
+    /// capacity overstates the load. In that case, it's capped at the capacity from before the
+    /// split.
     pub(crate) fn new(
         service: &'a Service,
         current: &Route,
@@ -51,9 +49,10 @@ impl<'a> CapacityGuard<'a> {
         }
     }
 
-    /// Refuses a route in which a group gains weight without enough ready
-    /// capacity. With `force`, and for groups that gain no weight, it returns a
-    /// warning instead.
+    /// Rejects a route in which a group gains weight without enough ready capacity.
+    ///
+    /// Shortages are returned as warnings instead if `force` is set or the group isn't gaining
+    /// weight.
     pub(crate) fn check(
         &self,
         current: &Route,
@@ -68,7 +67,7 @@ impl<'a> CapacityGuard<'a> {
                 let even = is_even(&request.target, group);
                 self.shortage(group, weight, request.min_ready, even)
             } else {
-                // A group that gains no calls causes a warning only if it has no ready instance.
+                // For a group that isn't gaining traffic, only warn if it has no ready instances.
                 self.shortage(group, weight, Some(1), false)
             };
 
@@ -83,9 +82,9 @@ impl<'a> CapacityGuard<'a> {
         Ok(warnings)
     }
 
-    /// The ready instances or capacity that `group` lacks for `weight`. `None`
-    /// if it has enough. An even share is computed from the ready capacities,
-    /// so it only needs one ready instance.
+    /// Returns the shortage if `group` lacks the ready instances or capacity for `weight`.
+    ///
+    /// An `even` share is already derived from capacity, so it only requires one ready instance.
     pub(crate) fn shortage(
         &self,
         group: &GroupName,
@@ -134,11 +133,11 @@ impl<'a> CapacityGuard<'a> {
 }
 
 impl Service {
-    /// An earlier capacity, or the lower one to which the service was scaled since.
+    /// Lowers a previously recorded capacity if the service has since been scaled down.
     ///
-    /// A scale-down can be recognized only if one workload runs all groups, as a Rollout of Argo
-    /// does. Such a workload has one size, for which its largest group stands. With several
-    /// workloads, a smaller group may have lost instances that the load still needs.
+    /// A scale-down can only be detected when one workload, such as an Argo Rollout, runs every
+    /// group. The largest group then indicates the workload's size. With separate workloads, a
+    /// group that shrank may have lost instances that it still needs.
     pub(crate) fn after_scale_down(&self, earlier: u64) -> u64 {
         let mut workload = None;
         let mut sizes = BTreeMap::<_, u64>::new();
@@ -167,8 +166,9 @@ impl Service {
         }
     }
 
-    /// Groups that have less than three quarters of the ready capacity that their share needs.
-    /// Groups without ready capacity are left out.
+    /// Returns the groups with less than 75% of the ready capacity that their share requires.
+    ///
+    /// Groups with no ready capacity at all are omitted.
     pub fn too_small_groups(&self) -> Vec<TooFewReady> {
         let Some(route) = self.route() else {
             return Vec::new();

@@ -1,7 +1,7 @@
-//! Keeps a deploy script from getting ahead of its bakes, or from redeploying an old release.
+//! Keeps deploy scripts from skipping past an unfinished bake or redeploying an old release.
 //!
-//! A release's *deploy* begins when its weight rises from 0. Bakes and rollouts from before then
-//! may have been of another build with the same name.
+//! A release's *deploy* begins when its weight rises from 0. Earlier bakes and rollouts are
+//! ignored, since they may have tested a different build with the same name.
 
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 
 impl Registry {
-    /// The latest bake or rollout in a release's current deploy.
+    /// Returns the latest bake or rollout in a release's current deploy.
     pub(crate) fn latest_analysis(
         &self,
         service: &Service,
         group: &GroupName,
     ) -> Option<&Arc<Rollout>> {
-        // A group in a first or recovered route was never raised.
+        // Groups in an initial or recovered route have no `raise`, so use their creation revision.
         let known = service.group(group)?;
         let started = known
             .raise
@@ -33,7 +33,7 @@ impl Registry {
         })
     }
 
-    /// A release's latest bake, if it's still running or ended without passing.
+    /// Returns a release's latest bake if it's still running or ended without passing.
     pub fn unpassed_bake(&self, service: &Service, group: &GroupName) -> Option<&Arc<Rollout>> {
         self.latest_analysis(service, group).filter(|latest| {
             latest.is_bake()
@@ -86,7 +86,7 @@ impl Registry {
 }
 
 impl Service {
-    /// Rejects a deploy of a release that was already replaced, which is what a stale job attempts.
+    /// Rejects deploying a release that was already replaced, which usually indicates a stale job.
     pub(crate) fn check_not_replaced(
         &self,
         name: &GroupName,

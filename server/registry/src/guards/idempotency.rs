@@ -1,10 +1,8 @@
-//! Remembers the answered requests of operators, so that a late attempt of an old request changes
-//! nothing.
+//! Deduplicates operator requests and rejects stale ones.
 //!
-//! An attempt can reach the log minutes after its command has ended: a replica that hangs can hold
-//! the attempt while another replica answers the next one. By then an operator may have undone the
-//! change. So each service remembers the newest requests about its route and its instances. This
-//! includes requests that changed nothing and requests that were refused.
+//! A stalled replica can propose a request minutes after the client has retried it elsewhere, by
+//! which time an operator may have undone the change. To keep it from being reapplied, each service
+//! records its recent requests, including no-ops and rejections.
 
 use std::sync::Arc;
 
@@ -23,13 +21,15 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Answers an operator's request. Calls `replay` if the request was answered before, and
-    /// `execute` otherwise.
+    /// Runs `execute` for a new request, or `replay` if the request was already applied.
     ///
     /// # Errors
-    /// - `execute` refuses this attempt, or refused an earlier one.
-    /// - The request id belongs to another request.
-    /// - Another request about the same route or instance was answered after this one started.
+    ///
+    /// Fails if:
+    ///
+    /// - `execute` rejects this attempt, or rejected an earlier one.
+    /// - The request ID was used for a different request.
+    /// - A conflicting request was, or may have been, applied after this one started.
     pub(crate) fn execute_once(
         &mut self,
         at: Position,
@@ -57,7 +57,7 @@ impl Registry {
             Err(_) => &[],
         };
 
-        // A refused request without an id is not stored, because its attempts cannot be recognized.
+        // Don't record rejections without a request ID, since retries couldn't be matched to them.
         if rejection.is_none() || !change.request_id.is_empty() {
             for (name, operation) in operations {
                 if let Some(service) = self.service_mut(name) {
@@ -76,14 +76,18 @@ impl Registry {
         result
     }
 
-    /// Carries out an idempotent request that belongs to no service, unless it was carried out
-    /// before. `description` describes it.
+    /// Applies an idempotent, cluster-wide request at most once.
+    ///
+    /// Retries are recognized by their request ID and must have the same `description`.
     ///
     /// # Errors
-    /// - `execute` refuses it.
-    /// - The request id belongs to another request.
-    /// - The request is repeated, and its effect was undone meanwhile.
-    /// - Another request about the same subject was answered after this one started.
+    ///
+    /// Fails if:
+    ///
+    /// - `execute` rejects the request.
+    /// - The request ID was used for a different request.
+    /// - The request was already applied and has since been undone.
+    /// - A conflicting request was applied after this one started.
     pub(crate) fn change_cluster_once(
         &mut self,
         change: &Change,
@@ -102,8 +106,8 @@ impl Registry {
                 });
             }
 
-            // The request runs again on a copy of the registry. If that run changes nothing, the
-            // effect of the first attempt still holds. Otherwise a later change has undone it.
+            // Rerun the request on a copy. A no-op means that the first attempt is still in effect;
+            // anything else means that it has been undone.
             return match execute(&mut self.clone()) {
                 Ok(result) if result.events.is_empty() => Ok(result),
                 _ => Err(Rejection::Undone {
@@ -137,7 +141,7 @@ impl Registry {
         Ok(result)
     }
 
-    /// Whether a conflicting request was answered after `started`, or may have been.
+    /// Returns whether a conflicting request was, or may have been, applied after `started`.
     fn is_overtaken(&self, started: Revision, description: &str, subject: &Subject) -> bool {
         let mut conflicts = self.cluster.requests.iter().filter(|request| {
             request.revision > started
@@ -145,8 +149,8 @@ impl Registry {
                 && request.subject.overlaps(subject)
         });
 
-        // Only a real change overtakes a revocation. Otherwise a stolen operator certificate could
-        // fend it off with a stream of no-op requests.
+        // No-ops don't conflict with a revocation. If they did, an attacker with a stolen operator
+        // certificate could block it by sending a stream of them.
         if subject.revokes {
             conflicts.any(|request| request.changed)
         } else {
@@ -154,7 +158,7 @@ impl Registry {
         }
     }
 
-    /// The earlier request with the id of this change.
+    /// Looks up an earlier cluster-wide request with the same request ID.
     pub(crate) fn cluster_request(&self, change: &Change) -> Option<&Arc<ClusterRequest>> {
         if change.request_id.is_empty() {
             return None;
@@ -164,7 +168,7 @@ impl Registry {
         requests.find(|request| request.request_id == change.request_id)
     }
 
-    /// Finds the earlier answer to a request by the request id.
+    /// Looks up an earlier attempt by request ID.
     fn find_duplicate(
         &self,
         change: &Change,
@@ -180,8 +184,8 @@ impl Registry {
         };
         let found = || operations.iter().filter_map(find_by_id);
 
-        // If a request with this id was carried out, each service must have stored the same request
-        // at the same revision. Otherwise the id was used for something else.
+        // For a genuine retry, every service has recorded the same operation at the same revision.
+        // A mismatch means that the ID is being reused.
         if let Some(first) = found().find(|request| request.rejection.is_none()) {
             let is_same = |part: &(&ServiceName, Operation)| {
                 let (_, operation) = part;
@@ -200,9 +204,9 @@ impl Registry {
             });
         }
 
-        // All earlier attempts were refused. A late attempt of a command that was already running
-        // then gets the same refusal, so that it changes nothing. A command that started after the
-        // refusal is a new try, and is carried out.
+        // No earlier attempt succeeded. If this request started before a recorded rejection, it's a
+        // delayed duplicate and gets the same response. If it started afterward, it's a deliberate
+        // retry and runs normally.
         let was_handled_since_start = |request: &&Arc<RequestRecord>| {
             change
                 .started
@@ -217,16 +221,15 @@ impl Registry {
 }
 
 impl Service {
-    /// Refuses a request if another request about the same route or instance was answered after
-    /// this one started. Also refuses it if the registry does not know all requests since then.
+    /// Rejects a request if a conflicting one was, or may have been, applied after `started`.
     fn check_started(
         &self,
         at: Revision,
         started: Revision,
         operation: &Operation,
     ) -> Result<(), Rejection> {
-        // Requests before `requests_since` were dropped. A revision that this registry has not
-        // reached comes from another registry. In both cases, a conflicting request may be unknown.
+        // Conflicts can't be ruled out if the relevant records were evicted, or if `started` is in
+        // the future and must have come from another cluster.
         if started < self.requests_since || started >= at {
             return Err(Rejection::StartedTooEarly {
                 service: self.name.clone(),
@@ -234,7 +237,7 @@ impl Service {
             });
         }
 
-        // A newer request is no conflict if it asked for the same, or if this request overrules it.
+        // A newer request doesn't conflict if it's identical or this one takes precedence.
         let is_same =
             |request: &RequestRecord| operation.is_idempotent() && request.operation == *operation;
         let mut newer = self.newer(started, operation);
@@ -250,8 +253,7 @@ impl Service {
         }
     }
 
-    /// The requests about the same route or instance that were carried out after `revision`, newest
-    /// first.
+    /// Returns the requests applied to the same route or instance after `revision`, newest first.
     fn newer(
         &self,
         revision: Revision,
@@ -264,37 +266,39 @@ impl Service {
         })
     }
 
-    /// The warning that a later request undid or replaced an answered request.
+    /// Returns a warning if a later request has superseded the one being replayed.
     pub(crate) fn replaced_since(&self, earlier: &RequestRecord) -> Option<Notice> {
         let newer = self.newer(earlier.revision, &earlier.operation).next()?;
         let revision = earlier.revision;
         let now = self.describe(&earlier.operation);
 
         let text = format!(
-            "this request was answered at revision {revision} and changes nothing now: since then {newer}; {now}"
+            "this request was already applied at revision {revision} and was not reapplied. \
+             Since then, {newer}, and {now}"
         );
         Some(text.into())
     }
 
-    /// Describes the current state of the route or instance that a request is about.
+    /// Describes the current state of the route or instance that `operation` targets.
     fn describe(&self, operation: &Operation) -> String {
         let Some(id) = operation.instance() else {
             return match &self.route {
-                Some(route) => format!("the weights now are {}", shares(&route.weights)),
-                None => "the service has ended".to_owned(),
+                Some(route) => format!("the weights are now {}", shares(&route.weights)),
+                None => "the service has been removed".to_owned(),
             };
         };
 
         let Some(instance) = self.instance(id) else {
-            return format!("instance {id} is gone");
+            return format!("instance {id} is no longer registered");
         };
         let status = instance.status();
         let capacity = instance.capacity();
-        format!("instance {id} is {status} now, with capacity {capacity}")
+        format!("instance {id} is now {status} with capacity {capacity}")
     }
 
-    /// Stores a request, and drops the oldest one if there are too many. Replaces earlier requests
-    /// with the same id: they were refused.
+    /// Records a request, evicting the oldest record if the list is full.
+    ///
+    /// Any existing record with the same ID is a rejected attempt, and is replaced.
     fn remember(&mut self, request: RequestRecord) {
         if !request.request_id.is_empty() {
             self.requests

@@ -1,4 +1,4 @@
-//! Refuses changes that would leave a service without a ready instance.
+//! Rejects changes that would leave a service with no ready instances.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::model::route::Route;
 use crate::model::service::Service;
 
 impl Service {
-    /// Where the calls go under `route`, if the groups have these instances.
+    /// Returns where `route` would send traffic, given these instance counts.
     pub(crate) fn destination<'a>(
         &self,
         route: &Route,
@@ -25,8 +25,9 @@ impl Service {
         }))
     }
 
-    /// Checks that the calls can stay where they are served now, in this region or in another one,
-    /// without the instances for which `should_remove` is true. `description` names these instances in the error.
+    /// Checks that removing the matching instances wouldn't cause an outage or a regional failover.
+    ///
+    /// `description` identifies the instances in the error message.
     pub(crate) fn check_ready_without(
         &self,
         description: &str,
@@ -48,7 +49,7 @@ impl Service {
         }
         let after = self.destination(route, &tallies).level;
 
-        // The instances of a group that is being torn down stop soon, so they do not count.
+        // Retiring groups don't count, because their instances are about to stop.
         let loses_last = match before {
             Level::Weighted | Level::Standby | Level::Dark => after >= Level::Retiring,
             Level::Remote => after == Level::Nothing,

@@ -1,4 +1,4 @@
-//! Refuses instances and groups for which a service has no room.
+//! Enforces per-service limits on instances, metadata and groups.
 
 use crate::model::instance::Metadata;
 use crate::model::limits::{GROUPS_MAX, INSTANCES_MAX, SERVICE_METADATA_BYTES_MAX};
@@ -7,8 +7,9 @@ use crate::model::rejection::Rejection;
 use crate::model::service::Service;
 use crate::model::validation_error::Invalid;
 
-/// Checks that the service has room for instances that each have this metadata. An instance that is
-/// already registered only needs room for what is new.
+/// Checks that registering `ids`, each with `metadata`, stays within the service's limits.
+///
+/// For instances that are already registered, only the increase counts.
 pub(crate) fn check_instance_limits(
     service: &Service,
     ids: &[&InstanceId],
@@ -16,13 +17,12 @@ pub(crate) fn check_instance_limits(
 ) -> Result<(), Rejection> {
     let registered = || ids.iter().filter_map(|id| service.instance(id));
     let remaining = INSTANCES_MAX.saturating_sub(service.instances.len());
-    // An id that is registered already needs no room. The first comparison only avoids looking up
-    // all ids in the usual case.
+    // The first comparison is a fast path that usually avoids looking up which IDs already exist.
     if ids.len() > remaining && ids.len() - registered().count() > remaining {
         return Err(Rejection::Full {
-            description: format!("the number of instances of service {}", service.name),
+            description: format!("the number of instances in {}", service.name),
             limit: INSTANCES_MAX as u64,
-            remedy: "split the service, or use fewer and larger instances".to_owned(),
+            remedy: "split the service or use fewer, larger instances".to_owned(),
             verb: None,
         });
     }
@@ -33,19 +33,18 @@ pub(crate) fn check_instance_limits(
     if added > remaining && added > remaining + replaced.sum::<usize>() {
         return Err(Rejection::Full {
             description: format!(
-                "the metadata of all instances of service {}, in bytes",
+                "the number of metadata bytes in {}",
                 service.name
             ),
             limit: SERVICE_METADATA_BYTES_MAX as u64,
-            remedy: "register less metadata with each instance".to_owned(),
+            remedy: "reduce each instance's metadata".to_owned(),
             verb: None,
         });
     }
     Ok(())
 }
 
-/// Checks that the service has this group, or can get it. Returns the group to remove, if there is
-/// no room for another one.
+/// Checks that `group` exists or can be created, returning a group to evict if necessary.
 pub(crate) fn check_group_limit(
     service: &Service,
     group: &GroupName,
@@ -63,22 +62,23 @@ pub(crate) fn check_group_limit(
         return Ok(Some(oldest.clone()));
     }
     Err(Rejection::Full {
-        description: format!("the number of groups of service {}", service.name()),
+        description: format!("the number of groups in {}", service.name()),
         limit: GROUPS_MAX as u64,
-        remedy: "tear down groups that are not used any more".to_owned(),
+        remedy: "tear down unused groups".to_owned(),
         verb: None,
     })
 }
 
-/// Checks that the name of a new group differs from all others in more than case. Otherwise callers
-/// of `GROUP.SERVICE`, which ignores case, could not tell the groups apart.
+/// Rejects a group name that differs from an existing one only by case.
+///
+/// `GROUP.SERVICE` lookups are case-insensitive, so the two would be ambiguous.
 fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
     let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
         return Ok(());
     };
 
     let rule = format!(
-        "must be written as the existing group {known}, or differ from it in more than case"
+        "must not differ only by case from existing group {known}"
     );
     Err(Invalid::new("instance.group", new, rule).into())
 }

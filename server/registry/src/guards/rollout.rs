@@ -1,4 +1,4 @@
-//! What a live rollout forbids, and the capacity that its steps need.
+//! Protects live rollouts from conflicting changes, and checks capacity before each step.
 
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{ServiceShift, Target};
@@ -11,13 +11,15 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// The canary of the live rollout of a service.
+    /// Returns the canary in a service's live rollout, if any.
     pub fn live_canary(&self, service: &ServiceName) -> Option<&Canary> {
         self.rollouts.live(service)?.canary(service)
     }
 
-    /// Refuses other changes of weights during a rollout. A switch away from the canary is a
-    /// repair, so it passes. A bake has its own rule: see [`Self::check_bake_passed`].
+    /// Rejects manual weight changes during a rollout.
+    ///
+    /// Switching away from the canary is allowed as an escape hatch. Bakes are handled by
+    /// [`Self::check_bake_passed`] instead.
     pub(crate) fn check_shift_in_rollout(
         &self,
         request: &ServiceShift,
@@ -34,8 +36,9 @@ impl Registry {
         }
     }
 
-    /// Refuses a rollback that gives the canary more calls. An operator may name the control as the
-    /// release to return to, and not as the one to take back.
+    /// Rejects a rollback that would send more traffic to the canary.
+    ///
+    /// This catches operators who name the release to roll back *to* by mistake.
     pub(crate) fn check_rollback_in_rollout(
         &self,
         service: &Service,
@@ -52,7 +55,7 @@ impl Registry {
         }
     }
 
-    /// Refuses the teardown of a group that has calls in a rollout, or may get them back.
+    /// Rejects tearing down a control or an active group during a rollout.
     pub(crate) fn check_teardown_in_rollout(
         &self,
         service: &Service,
@@ -77,8 +80,8 @@ impl Registry {
         Err(live_rollout_rejection(canary).into())
     }
 
-    /// Checks that all groups have enough ready capacity for a step of a rollout. The error names
-    /// the first group that is too small.
+    /// Checks that every group has enough ready capacity for `step`, reporting the first that
+    /// doesn't.
     pub(crate) fn check_capacity(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
         let share = rollout.plan.share(step);
         for canary in &rollout.canaries {
@@ -86,13 +89,13 @@ impl Registry {
                 continue;
             };
 
-            // A return after a step back takes calls from the controls, so it needs no check of
-            // their size.
+            // Undoing a step back takes load off the controls, so their size doesn't matter.
             let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from;
             if !is_return && Some(step) > rollout.step {
                 service.check_control_running(canary)?;
             }
-            // A bake only returns to a share that the operator chose for the instances it has.
+            // A bake never exceeds the share that the operator chose, so it's exempt from the equal
+            // load requirement.
             let needs_equal_load = step == rollout.plan.bake_step() && !rollout.is_bake();
             service.check_canary(canary, share, needs_equal_load)?;
             if share > SAFE_SHARE_MAX && !is_return {
@@ -117,11 +120,11 @@ impl Service {
         }
     }
 
-    /// Checks that the controls can take all calls back: they have three quarters of the ready
-    /// capacity that they had before the rollout.
+    /// Checks that the controls could absorb a rollback.
     ///
     /// # Errors
-    /// The controls have less ready capacity, or none.
+    ///
+    /// Fails if they have no ready capacity, or less than 75% of what they had before the rollout.
     pub fn check_control(&self, canary: &Canary) -> Result<(), Finding> {
         let ready = self.capacity_of(&canary.controls);
         let before = self.after_scale_down(canary.control_capacity);
@@ -131,23 +134,25 @@ impl Service {
         }
 
         let problem = match ready {
-            0 => "it has no ready instance".to_owned(),
-            _ => format!("its ready capacity is {ready}, and was {before} before the rollout"),
+            0 => "it has no ready instances".to_owned(),
+            _ => format!("its ready capacity has dropped from {before} to {ready}"),
         };
         let control = canary.control_names();
         let service = &canary.service;
         let capacity_advice = self.capacity_advice(&canary.controls, needed);
         let message = format!(
-            "{control} of service {service} cannot take all calls back: {problem}. {capacity_advice}"
+            "{service} {control} could not handle a rollback: {problem}. {capacity_advice}"
         );
         Err(Finding::new(Cause::ControlTooSmall, message))
     }
 
-    /// Checks that a control has a ready instance. Otherwise the canary would get all calls at any
-    /// weight, and nothing could be compared with it.
+    /// Checks that there is a running control to compare the canary with.
+    ///
+    /// Without one, the canary receives all traffic regardless of its weight.
     ///
     /// # Errors
-    /// No control has a ready instance.
+    ///
+    /// Fails if no control has a ready instance.
     pub fn check_control_running(&self, canary: &Canary) -> Result<(), Finding> {
         if self.capacity_of(&canary.controls) > 0 {
             return Ok(());
@@ -156,13 +161,13 @@ impl Service {
         let Canary { service, group, .. } = canary;
         let control = canary.control_names();
         let message = format!(
-            "{control} of service {service} has no ready instance, so {group} cannot be compared with \
-             it. Start instances of {control}. If {group} is the repair, promote it to all calls"
+            "{service} {control} has no ready instances to compare {group} with. Start instances \
+             of {control}, or promote {group} to 100% if it fixes the outage"
         );
         Err(Finding::new(Cause::ControlTooSmall, message))
     }
 
-    /// Says how many instances some groups lack for a ready capacity.
+    /// Describes how many more instances `groups` need to reach a ready capacity of `needed`.
     fn capacity_advice(&self, groups: &[GroupName], needed: u64) -> String {
         let instance_capacity = self
             .instances()
@@ -170,30 +175,30 @@ impl Service {
             .map_or(Capacity::default().get(), |instance| instance.capacity());
         let shortfall = needed.saturating_sub(self.capacity_of(groups));
         let missing = match shortfall.div_ceil(instance_capacity.into()) {
-            0 | 1 => "1 ready instance is".to_owned(),
-            count => format!("{count} ready instances are"),
+            0 | 1 => "1 more ready instance".to_owned(),
+            count => format!("{count} more ready instances"),
         };
 
         let mut starting = self.instances().filter(|instance| {
             groups.contains(instance.group()) && instance.status() == Status::Starting
         });
         if let Some(problem) = starting.find_map(|instance| instance.problem()) {
-            return format!("{missing} missing. {problem}");
+            return format!("It needs {missing}. {problem}");
         }
         format!(
-            "{missing} missing. An autoscaler that follows the load adds none, so fix the size of \
-             both releases during a rollout"
+            "It needs {missing}. Load-based autoscalers won't add any, so keep both releases at \
+             a fixed size during a rollout"
         )
     }
 
-    /// The ready capacity of some groups.
+    /// Returns the total ready capacity of `groups`.
     pub fn capacity_of(&self, groups: &[GroupName]) -> u64 {
         let tallies = self.tally();
         let tallies = groups.iter().filter_map(|group| tallies.get(group));
         tallies.map(|tally| tally.ready_capacity).sum()
     }
 
-    /// Checks that a canary has enough ready capacity for `share`, in parts per 10,000.
+    /// Checks that a canary has enough ready capacity for `share` basis points.
     fn check_canary(
         &self,
         canary: &Canary,
@@ -208,19 +213,19 @@ impl Service {
             ))
         };
 
-        // The bake compares latencies, so the instances of both sides must have about the same
-        // load. The load is equal if the canary has the capacity `control * share / rest`. Nine
-        // tenths of that are accepted.
+        // The bake step compares latencies, so per-instance load must be similar on both sides.
+        // Equal load requires a canary capacity of `control * share / rest`, and we accept 90% of
+        // that.
         let control = self.capacity_of(&canary.controls);
         let rest = u64::from(WHOLE.saturating_sub(share)).max(1);
         let needed = (control * u64::from(share) * 9).div_ceil(rest * 10);
         let ready = self.capacity_of(std::slice::from_ref(&canary.group));
         if needs_equal_load && ready < needed {
             let message = format!(
-                "group {} of service {} has ready capacity {ready}, and needs {needed} for the bake \
-                 at {}%: its instances must have about the same load as those of {}",
-                canary.group,
+                "{} {} has a ready capacity of {ready}, but needs {needed} to bake at {}% under \
+                 the same per-instance load as {}",
                 canary.service,
+                canary.group,
                 percent(share),
                 canary.control_names(),
             );

@@ -1,24 +1,25 @@
-//! Addresses of instances.
+//! Instance address validation.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::model::text::checked_text;
 
-/// The longest address, in bytes.
+/// Maximum address length, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 
-const UNSPECIFIED: &str = "must be an address of this machine that callers can connect to";
+const UNSPECIFIED: &str = "must be an address that callers can connect to, not a wildcard";
 
 checked_text!(
-    /// The address that callers connect to, as "host:port".
+    /// The `host:port` address that callers connect to.
     Address,
     "address",
     check
 );
 
 impl Address {
-    /// The IP address and port, unless the host is a name. An IPv4-mapped IPv6
-    /// address (`::ffff:10.0.0.7`) is returned as IPv4.
+    /// Returns the socket address, or `None` if the host is a DNS name.
+    ///
+    /// IPv4-mapped IPv6 addresses such as `::ffff:10.0.0.7` are converted to IPv4.
     pub fn numeric(&self) -> Option<SocketAddr> {
         let parsed: SocketAddr = self.as_str().parse().ok()?;
         Some(SocketAddr::new(parsed.ip().to_canonical(), parsed.port()))
@@ -42,19 +43,20 @@ pub(crate) fn check(value: &str) -> Result<(), &'static str> {
         return match v6.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(ip)) if ip.to_canonical().is_unspecified() => Err(UNSPECIFIED),
             Some(Ok(_)) => Ok(()),
-            _ => Err("must have an IPv6 address between the brackets"),
+            _ => Err("must contain an IPv6 address between the brackets"),
         };
     }
     if host.contains(':') {
-        return Err("must have brackets around an IPv6 address, as in [::1]:80");
+        return Err("must enclose an IPv6 address in brackets, as in [::1]:80");
     }
     check_host(host)
 }
 
-/// Checks an IPv4 address or a host name. A host of only digits and dots must
-/// be an IPv4 address, so that "10.0.0.256" is an error.
+/// Validates an IPv4 address or hostname.
+///
+/// A host made up of digits and dots is parsed as IPv4, so that `10.0.0.256` is rejected.
 fn check_host(host: &str) -> Result<(), &'static str> {
-    const RULE: &str = "must start with an IP address or a host name";
+    const RULE: &str = "must start with an IP address or hostname";
 
     let is_numeric = host
         .bytes()
@@ -72,8 +74,9 @@ fn check_host(host: &str) -> Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err(RULE) }
 }
 
-/// Checks one label of a host name. Allows underscores: they are not in the
-/// standard, but are in use.
+/// Returns whether `label` is a valid hostname label.
+///
+/// Underscores are allowed because they're common in practice, although nonstandard.
 fn is_valid_label(label: &str) -> bool {
     (1..=63).contains(&label.len())
         && !label.starts_with('-')

@@ -1,4 +1,4 @@
-//! Changes that belong to no service, the revoked identities, and the allowed namespaces.
+//! Cluster-wide state: change history, revoked identities and allowed namespaces.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use crate::model::source::AllowedNamespaces;
 use crate::model::text::{Author, Identity, Reason, RequestId};
 use crate::model::timestamp::Timestamp;
 
-/// A change of the replicas, of revoked identities or of sources, or the end of services.
+/// A cluster history entry: a membership, revocation or source change, or a service removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterChange {
     /// The revision at which the change took effect.
     pub revision: Revision,
-    /// The time of the request.
+    /// When the request was received.
     pub at: Timestamp,
-    /// The change, for example "remove replica 2".
+    /// A summary of the change, such as "remove replica 2".
     pub description: String,
     /// The client that requested the change.
     pub author: Author,
@@ -26,23 +26,23 @@ pub struct ClusterChange {
     pub reason: Reason,
 }
 
-/// The part of the registry that belongs to no service.
+/// State that is stored outside of individual services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterState {
     /// The last [`HISTORY_MAX`] changes, newest last.
     pub(crate) changes: VecDeque<Arc<ClusterChange>>,
     /// The revoked identities, each with the change that revoked it.
     pub(crate) revoked: BTreeMap<Identity, Arc<ClusterChange>>,
-    /// The allowed namespaces of each service. An entry can be older than its service, and stays
-    /// until the service is forgotten.
+    /// Allowed namespaces by service. An entry can predate its service, and is kept until the
+    /// service is forgotten.
     pub(crate) allowed: OrdMap<ServiceName, AllowedNamespaces>,
-    /// The last requests about sources and identities, newest last.
+    /// Recent source and revocation requests, newest last.
     pub(crate) requests: VecDeque<Arc<ClusterRequest>>,
-    /// `requests` is complete after this revision.
+    /// Requests at or before this revision may have been evicted from `requests`.
     pub(crate) requests_since: Revision,
 }
 
-/// A request that belongs to no service, and was carried out. It may have changed nothing.
+/// An accepted cluster-wide request, kept to detect retries. No-ops are recorded too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterRequest {
     pub(crate) request_id: RequestId,
@@ -53,12 +53,12 @@ pub(crate) struct ClusterRequest {
     pub(crate) changed: bool,
 }
 
-/// What a [`ClusterRequest`] is about. Requests with overlapping subjects can undo each other.
+/// The target of a [`ClusterRequest`]. Requests with overlapping subjects can undo each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Subject {
     /// The service in which a namespace is allowed or denied.
     pub(crate) service: Option<ServiceName>,
-    /// Identities or namespaces.
+    /// The affected identities or namespaces.
     pub(crate) names: Vec<String>,
     /// Whether the request revokes these identities.
     pub(crate) revokes: bool,

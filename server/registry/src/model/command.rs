@@ -1,4 +1,4 @@
-//! Commands: the contents of log entries.
+//! The commands stored in the Raft log.
 
 mod source;
 
@@ -22,17 +22,19 @@ pub use source::{AllowSource, KnownService, RemoveSource, SyncInstances, SyncedI
 
 /// The maximum number of services in one shift, rollback or forget command.
 pub const SERVICES_PER_CHANGE_MAX: usize = 64;
-/// The maximum number of leases in one [`ExpireLeases`]. It keeps the log entry far below the size
-/// limit of a message.
+/// Maximum number of leases per [`ExpireLeases`], which keeps the log entry well below the message
+/// size limit.
 pub const LEASES_PER_EXPIRY_MAX: usize = 4_096;
 
-/// A request to change the registry. Its values are valid. The registry decides whether the current
-/// state allows it when it applies the command.
+/// A request to change the registry.
+///
+/// Individual values are validated on construction. Checks that depend on the registry's state run
+/// when the command is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Register an instance.
     Register(Register),
-    /// Report the status of an instance.
+    /// Update an instance's reported status.
     SetStatus(SetStatus),
     /// Remove an instance.
     Deregister(Deregister),
@@ -40,9 +42,9 @@ pub enum Command {
     ExpireLeases(ExpireLeases),
     /// Change routes.
     Shift(Shift),
-    /// Restore routes.
+    /// Roll back route changes.
     Rollback(Rollback),
-    /// Tell the instances of a group to stop.
+    /// Retire a group and stop its instances.
     Teardown(Teardown),
     /// Drain an instance, or change its capacity.
     AdjustInstance(AdjustInstance),
@@ -50,29 +52,31 @@ pub enum Command {
     RegisterBatch(RegisterBatch),
     /// Remove services that have no instances.
     Forget(Forget),
-    /// Revoke identities, or accept them again.
+    /// Revoke or restore identities.
     Revoke(Revoke),
     /// Start a rollout.
     StartRollout(StartRollout),
     /// Pause, resume, promote or abort a rollout.
     UpdateRollout(UpdateRollout),
-    /// Apply a decision of the leader about a rollout.
+    /// Apply the leader's decision about a rollout.
     MoveRollout(MoveRollout),
-    /// Record that the webhook has received a notification.
+    /// Mark a webhook notification as delivered.
     ConfirmNotification(ConfirmNotification),
-    /// Change the instances of a source.
+    /// Update a source's instances.
     SyncInstances(SyncInstances),
-    /// Allow or deny a namespace of a source in a service.
+    /// Allow or deny a source namespace for a service.
     AllowSource(AllowSource),
-    /// Remove the instances of a source.
+    /// Remove a source's instances.
     RemoveSource(RemoveSource),
     /// Raise the cluster version: see [`crate::model::state::cluster_version`].
     SetClusterVersion(u32),
 }
 
 impl Command {
-    /// The identity that the requesting client has proved with its certificate. `None` for
-    /// decisions of a leader, and for status reports, because a revocation ends their lease.
+    /// Returns the authenticated identity to check against the revocation list.
+    ///
+    /// Returns `None` for the leader's own commands. Status reports also need no check, because
+    /// revoking an identity already ends its leases.
     pub(crate) fn identity(&self) -> Option<&Identity> {
         match self {
             Self::Register(request) => Some(&request.instance.registered_by),
@@ -98,45 +102,45 @@ impl Command {
     }
 }
 
-/// Registers an instance. Replaces an earlier registration with the same id.
+/// Registers an instance, replacing any registration with the same ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Register {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
-    /// The instance. Its status is not DRAINING.
+    /// The instance to register. Its status must not be DRAINING.
     pub instance: InstanceSpec,
     /// How long the lease lasts without a keepalive.
     pub ttl: Ttl,
-    /// The time of the request.
+    /// When the request was received.
     pub at: Timestamp,
-    /// See [`KnownRoute`].
+    /// The last route that the instance received from a previous cluster, if any.
     pub known_route: Option<Box<KnownRoute>>,
-    /// The registry's revision just before the request was sent. It's rejected if the instance may
-    /// have registered since. `None` skips the check.
+    /// The registry's revision just before the request was sent. The request is rejected if the
+    /// instance may have registered since then. `None` skips the check.
     pub started: Option<Revision>,
 }
 
-/// The newest route of a service that an instance received from another cluster.
+/// The last route that an instance received from a previous cluster.
 ///
-/// A new cluster that replaces a lost one does not know which group had the
-/// traffic: see `reported_routes`.
+/// After total data loss, the replacement cluster uses these reports to work out which groups were
+/// serving traffic. See the `reported_routes` module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownRoute {
-    /// The id of the cluster that sent the route. 0 for a guess, and for a route from a snapshot.
+    /// ID of the cluster that sent the route, or 0 if it was guessed or restored from a snapshot.
     pub cluster: u64,
-    /// The revision of the route in that cluster.
+    /// The route's revision in that cluster.
     pub revision: Revision,
     /// When the instance received the route.
     pub received_at: Timestamp,
-    /// The weights.
+    /// Each group's share of traffic.
     pub weights: Weights,
-    /// The policy.
+    /// The load balancing policy.
     pub policy: RoutePolicy,
     /// See [`crate::model::view::ServiceView::first_registration_at`].
     pub first_registration_at: Option<Timestamp>,
-    /// The rules.
+    /// The routing rules.
     pub rules: Rules,
-    /// See [`Route::bucket_order`]. It may lack groups, or have other groups.
+    /// The reported [`Route::bucket_order`], which may not list the same groups as `weights`.
     pub bucket_order: Vec<GroupName>,
     /// The groups that were rolled back.
     pub rolled_back: Vec<GroupName>,
@@ -147,7 +151,7 @@ pub struct KnownRoute {
 }
 
 impl KnownRoute {
-    /// This route as the first route of a service.
+    /// Converts the report to a route with a valid bucket order.
     pub(crate) fn route(&self) -> Route {
         Route {
             weights: self.weights.clone(),
@@ -158,13 +162,14 @@ impl KnownRoute {
     }
 }
 
-/// Registers several instances with the same attributes, all or none. This costs a fraction of
-/// separate commands.
+/// Atomically registers several instances that share their attributes.
+///
+/// This is much cheaper than one command per instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterBatch {
-    /// The first instance, with the attributes of all.
+    /// The first instance, whose attributes apply to the whole batch.
     pub first: Register,
-    /// The other instances. The command is refused if an id occurs several times.
+    /// The remaining instances. Duplicate IDs are rejected.
     pub others: Vec<BatchInstance>,
 }
 
@@ -178,61 +183,59 @@ impl From<RegisterBatch> for Command {
     }
 }
 
-/// The status that an instance reports.
+/// Updates an instance's self-reported status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetStatus {
-    /// The lease of the instance.
+    /// The instance's lease.
     pub lease: LeaseKey,
-    /// Whether the instance can serve.
+    /// The instance's self-reported status.
     pub status: DeclaredStatus,
     /// Why the instance is not READY.
     pub reason: Reason,
-    /// The sequence number of the report. It grows with each status that the
-    /// instance reports under one lease. All attempts to send a report have the
-    /// same number. 0: unknown.
+    /// Orders the reports sent under one lease, or 0 if the order is unknown. The number increases
+    /// with each new status and stays the same across retries.
     pub sequence: u32,
-    /// The time of the report. The history has it if the
-    /// report creates the route.
+    /// When the status was reported. Recorded in the history if this creates the first route.
     pub at: Timestamp,
 }
 
-/// Removes an instance that stops.
+/// Removes an instance that is shutting down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deregister {
-    /// The lease of the instance.
+    /// The instance's lease.
     pub lease: LeaseKey,
-    /// The time of the request.
+    /// When the request was received.
     pub at: Timestamp,
-    /// The identity of the client. Empty without TLS.
+    /// The client's authenticated identity. Empty without TLS.
     pub identity: Identity,
-    /// The exit code of the instance's program, if the program has ended by itself.
+    /// The process's exit code, if it exited without being told to stop.
     pub exit_code: Option<u32>,
 }
 
-/// The leader's decisions about leases. Applied only in the term of that leader. A lease that has
-/// changed since the decision is skipped.
+/// A batch of lease state changes proposed by the leader.
+///
+/// The batch only applies in that leader's term, and skips leases that changed after it was built.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpireLeases {
-    /// The term of the leader.
+    /// The proposing leader's term.
     pub term: u64,
-    /// Leases that become SUSPECT, because their keepalives stopped.
+    /// Leases to mark SUSPECT because their keepalives stopped.
     pub suspect: Vec<LeaseKey>,
-    /// SUSPECT leases that become valid again, because their keepalives
-    /// returned.
+    /// SUSPECT leases whose keepalives have resumed.
     pub revive: Vec<LeaseKey>,
-    /// Leases that end, because they had no keepalive for their TTL.
+    /// Leases to expire because no keepalive arrived within the TTL.
     pub expire: Vec<Expiry>,
-    /// The time of the decision.
+    /// When the leader made the decision.
     pub at: Timestamp,
 }
 
 impl ExpireLeases {
-    /// The number of leases in the command.
+    /// Returns the number of leases in the command.
     pub fn len(&self) -> usize {
         self.suspect.len() + self.revive.len() + self.expire.len()
     }
 
-    /// Whether the command has no leases.
+    /// Returns whether the command contains no leases.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -241,269 +244,261 @@ impl ExpireLeases {
 /// A lease that has expired.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// The lease.
+    /// The affected lease.
     pub key: LeaseKey,
-    /// The revision at which the lease became SUSPECT. The lease stays if this revision has
-    /// changed.
+    /// The revision at which the lease became SUSPECT. Expiry is skipped if this no longer matches.
     pub suspect_since: Revision,
 }
 
-/// The fields that all changes by operators have.
+/// Metadata and options common to all operator requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
-    /// The client that requests the change.
+    /// The client that requested the change.
     pub author: Author,
     /// The reason for the change.
     pub reason: Reason,
-    /// The time of the request.
+    /// When the request was received.
     pub at: Timestamp,
-    /// The id of the request. All attempts of a request have the same id.
+    /// The idempotency key, which stays the same across retries.
     pub request_id: RequestId,
-    /// Whether to override the guards that can be overridden.
+    /// Whether to bypass overridable guards.
     pub force: bool,
-    /// Whether a shift may give weight or rules to groups that were rolled back. `force` does not
-    /// allow this.
+    /// Whether a shift may route traffic to a rolled-back group. Not implied by `force`.
     pub retry: bool,
-    /// The registry's revision when the command started, before its first
-    /// attempt. The change is refused if another request about the same route
-    /// or instance was answered since. `None`: not checked.
+    /// The registry's revision before the client's first attempt. The change is rejected if a
+    /// conflicting request for the same route or instance has been applied since then. `None` skips
+    /// the check.
     pub started: Option<Revision>,
 }
 
-/// Changes the routes of one or several services, all or none.
+/// Atomically changes the routes of one or more services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shift {
-    /// The services: 1 to [`SERVICES_PER_CHANGE_MAX`], each once.
+    /// One entry per service, for 1 to [`SERVICES_PER_CHANGE_MAX`] distinct services.
     pub shifts: Vec<ServiceShift>,
-    /// Author, reason, time and request id.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
-/// The change of one service's route.
+/// A route change for one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceShift {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
     /// The new weights.
     pub target: Target,
-    /// The expected revision of the route. The change is refused if the route
-    /// has another revision.
+    /// If set, the change is rejected unless the route is at this revision.
     pub expected: Option<Revision>,
-    /// The number of ready instances that each group needs to gain weight.
-    /// `None`: the group needs its share of the ready capacity that carries the
-    /// traffic now.
+    /// Number of ready instances that a group needs before it can gain weight. If `None`, the group
+    /// needs a proportional share of the capacity that currently serves the traffic.
     pub min_ready: Option<u32>,
-    /// The new policy. `None`: the policy stays.
+    /// The new policy, or `None` to keep the current one.
     pub policy: Option<RoutePolicy>,
-    /// All new rules. `None`: the rules stay.
+    /// The complete new rule list, or `None` to keep the current one.
     pub rules: Option<Rules>,
 }
 
-/// The new weights of a shift.
+/// The weights that a shift asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Exactly these weights.
+    /// Use exactly these weights.
     Weights(Weights),
-    /// All traffic goes to one group.
+    /// Send all traffic to one group.
     SwitchTo(GroupName),
-    /// One group gets at least a share. The other groups share the rest in their current
-    /// proportion.
+    /// Give one group at least `share`, and scale the other groups proportionally.
     Canary {
-        /// The group.
+        /// The canary group.
         group: GroupName,
-        /// The share that the group gets.
+        /// The canary's share of traffic.
         share: Share,
         /// Whether to roll back another canary, instead of rejecting the request.
         replace: bool,
     },
-    /// The weights stay. Only the policy or the rules change.
+    /// Keep the weights, and change only the policy or rules.
     Keep,
 }
 
-/// The share of a canary.
+/// A canary's share of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Share {
-    /// The group gets as much traffic per unit of ready capacity as the other
-    /// groups.
+    /// A share proportional to the group's ready capacity, capped at 10%.
     Even,
-    /// This share.
+    /// A fixed share.
     BasisPoints(BasisPoints),
 }
 
-/// Restores earlier routes of one or several services, all or none.
+/// Atomically rolls back the routes of one or more services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollback {
-    /// The services: 1 to [`SERVICES_PER_CHANGE_MAX`], each once.
+    /// One entry per service, for 1 to [`SERVICES_PER_CHANGE_MAX`] distinct services.
     pub targets: Vec<RollbackTarget>,
-    /// Author, reason, time and request id.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
 /// What to undo in one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RollbackTarget {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
     /// What to undo.
     pub undo: Undo,
-    /// The expected revision of the route. The change is refused if the route
-    /// has another revision.
+    /// If set, the change is rejected unless the route is at this revision.
     pub expected: Option<Revision>,
 }
 
 /// What a rollback undoes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undo {
-    /// All changes that gave a group traffic. Restores the weights of the last route in which the
-    /// group had no weight, but keeps later decisions about other groups. The group is then rolled
-    /// back, and its rules are removed. The policy and other rules stay. `None`: the group that a
-    /// canary, shift or switch last raised from 0.
+    /// Undo every change that gave a group traffic. `None` selects the group most recently raised
+    /// from 0% by a canary, shift or switch.
+    ///
+    /// This restores the weights from before the group had traffic, but preserves later changes to
+    /// other groups. The group is marked as rolled back and loses its rules. The policy and all
+    /// other rules are unaffected.
     Group(Option<GroupName>),
-    /// The last change of the route, even if it only changed the policy or the rules. The
-    /// next rollback of this kind undoes the change before that.
+    /// Undo the latest route change, even one that only affected the policy or rules. Repeating
+    /// this walks further back through the history.
     LastChange,
-    /// Every change after this revision. Restores the route of this revision.
+    /// Restore the route as of this revision.
     Since(Revision),
 }
 
-/// Tells the instances of a group to stop. The group is removed with its last
-/// instance.
+/// Tells a group's instances to stop, and removes the group once they're gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Teardown {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
-    /// The group.
+    /// The group name.
     pub group: GroupName,
     /// Whether to tear down the releases that `group` replaced, instead of `group` itself.
     pub predecessors: bool,
-    /// How long the instances may stay to finish calls in flight, truncated to milliseconds.
+    /// Grace period for in-flight requests, truncated to milliseconds.
     pub end_streams_after: Duration,
-    /// The expected revision of the route. The change is refused if the route
-    /// has another revision.
+    /// If set, the change is rejected unless the route is at this revision.
     pub expected: Option<Revision>,
-    /// Author, reason, time and request id. `force` allows the teardown of a service's only group
-    /// while it has weight. This ends the service.
+    /// Request metadata. With `force`, a service's only group can be torn down while it still has
+    /// weight, which removes the service.
     pub change: Change,
 }
 
-/// Removes services that have no instances, with their routes and their history: all or none.
+/// Atomically deletes services that have no instances, including their routes and history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forget {
-    /// The services: 1 to [`SERVICES_PER_CHANGE_MAX`].
+    /// The services to delete, between 1 and [`SERVICES_PER_CHANGE_MAX`].
     pub services: Vec<ServiceName>,
-    /// Author, reason, time and request id.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
-/// Revokes identities: the replicas refuse their connections. All or none.
+/// Atomically revokes identities, so that replicas reject their connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revoke {
-    /// The identities.
+    /// The identities to revoke or restore.
     pub identities: Vec<Identity>,
-    /// Whether to accept the identities again, instead of revoking them.
+    /// Whether to restore the identities instead of revoking them.
     pub restore: bool,
-    /// Author, reason and time.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
-/// Overrides the status or the capacity that an instance reports.
+/// Overrides an instance's reported status or capacity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdjustInstance {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
-    /// The instance.
+    /// The instance ID.
     pub instance: InstanceId,
-    /// The change of the instance.
+    /// The override to apply.
     pub adjustment: Adjustment,
-    /// The expected revision of the route. The change is refused if the route
-    /// has another revision.
+    /// If set, the change is rejected unless the route is at this revision.
     pub expected: Option<Revision>,
-    /// Author, reason, time and request id.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
-/// An operator's change of an instance.
+/// An operator override for an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adjustment {
-    /// Drain the instance for this time, truncated to milliseconds. `None`: until an
-    /// undrain.
+    /// Drain the instance for this long (truncated to milliseconds), or indefinitely if `None`.
     Drain(Option<Duration>),
-    /// Drain the instance for as long as its present process runs. The number identifies that
-    /// process for the adapter, which ends the drain.
+    /// Drain the instance for the lifetime of its current process. The adapter uses the number to
+    /// recognize that process, and is responsible for ending the drain.
     DrainProcess(i64),
-    /// End the drain. The status that the instance reports applies again.
+    /// End the drain, reverting to the instance's reported status.
     Undrain,
-    /// Set the capacity. `None`: the capacity that the instance registered.
+    /// Override the capacity, or revert to the registered capacity if `None`.
     Capacity(Option<Capacity>),
 }
 
-/// Starts one rollout for one or several services.
+/// Starts a rollout that spans one or more services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartRollout {
-    /// The services: 1 to [`SERVICES_PER_CHANGE_MAX`], each once.
+    /// One entry per service, for 1 to [`SERVICES_PER_CHANGE_MAX`] distinct services.
     pub canaries: Vec<NewCanary>,
-    /// The steps and options.
+    /// The rollout's steps and analysis settings.
     pub plan: Plan,
     /// Whether to roll back other live rollouts of these services.
     pub replace: bool,
-    /// Author, reason, time and request id.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
 /// A group to roll out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewCanary {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
-    /// The group.
+    /// The group name.
     pub group: GroupName,
 }
 
-/// An operator's request about the newest rollout of a service.
+/// Applies an operator action to a service's latest rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdateRollout {
-    /// One of the services of the rollout.
+    /// Any service in the rollout.
     pub service: ServiceName,
-    /// What to do.
+    /// The action to take.
     pub action: Action,
-    /// The expected id of the rollout. The request is refused if the rollout has another id.
+    /// If set, the request is rejected unless the rollout has this ID.
     pub expected_id: Option<Revision>,
-    /// The expected canary. The request is refused if the canary of the service is another group.
+    /// If set, the request is rejected unless this group is the service's canary.
     pub group: Option<GroupName>,
-    /// The step that a deploy job has checked. The request is refused unless the rollout waits for
-    /// a check at this step.
+    /// The step that a deploy job has checked. If set, the request is rejected unless the rollout
+    /// is waiting for a check at this step.
     pub checked_step: Option<u32>,
-    /// The end of the output of a deploy job's check.
+    /// The tail of the check's output.
     pub check_output: Option<String>,
-    /// Author, reason, time and request id.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
-/// The leader's decision about a rollout. Applied only in the term of that leader, and only if the
-/// rollout has not changed since the decision.
+/// A rollout transition proposed by the leader.
+///
+/// It only applies in that leader's term, and only if the rollout hasn't changed in the meantime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveRollout {
-    /// The term of the leader.
+    /// The proposing leader's term.
     pub term: u64,
-    /// The rollout.
+    /// The rollout ID.
     pub id: Revision,
-    /// The revision of the rollout at the time of the decision.
+    /// The rollout revision that the decision was based on.
     pub from: Revision,
-    /// The decision.
+    /// The transition to apply.
     pub to: Move,
     /// The reason for the decision.
     pub finding: Finding,
-    /// The state of the analysis, from which the next leader continues.
+    /// Serialized analysis state, from which a new leader can resume.
     pub checkpoint: Bytes,
-    /// The time of the decision.
+    /// When the leader made the decision.
     pub at: Timestamp,
 }
 
-/// Drops a notification of a rollout, and all earlier ones.
+/// Removes delivered notifications from a rollout's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfirmNotification {
-    /// The rollout.
+    /// The rollout ID.
     pub id: Revision,
-    /// The revision of the notification.
+    /// Notifications up to and including this revision are removed.
     pub revision: Revision,
 }

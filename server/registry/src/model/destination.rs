@@ -1,40 +1,42 @@
-//! Decides which groups of a service get its calls.
+//! Determines which groups receive a service's traffic, taking fallback into account.
 //!
-//! The guards, the alarms, xDS, DNS and the link all use this rule. The client crate applies the
-//! same one to its own connections, in `client/core/src/balance/fallback.rs`.
+//! This logic is shared by guards, alarms, xDS, DNS and links. It must match the client's
+//! implementation in `client/core/src/balance/fallback.rs`.
 
 use crate::model::group_state::GroupState;
 use crate::model::policy::FallbackPolicy;
 
-/// Which kind of groups carries the calls, in the order of preference.
+/// A fallback tier, from most to least preferred.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Level {
     /// Groups with weight.
     Weighted,
-    /// Groups that had weight before.
+    /// Groups that previously had weight.
     Standby,
     /// Groups that never had weight.
     Dark,
     /// Groups being torn down.
     Retiring,
-    /// Groups with the instances of another region.
+    /// Groups imported from another region.
     Remote,
-    /// No instance can be called.
+    /// No instance is available.
     Nothing,
 }
 
-/// The groups that get the calls of a service.
+/// The groups that receive a service's traffic.
 #[derive(Debug)]
 pub struct Destination<G> {
-    /// The level of the groups that get the calls.
+    /// The most preferred tier that has a usable instance.
     pub level: Level,
-    /// The groups that get the calls. Empty at [`Level::Nothing`].
+    /// The usable groups in that tier. Empty for [`Level::Nothing`].
     pub groups: Vec<G>,
 }
 
 impl Level {
-    /// The level at which a group gets calls. It is [`Level::Nothing`] if the group was rolled
-    /// back, or if the policy forbids a fallback to it.
+    /// Returns a group's fallback tier.
+    ///
+    /// This is [`Level::Nothing`] if the group was rolled back or torn down, or if the policy
+    /// doesn't allow falling back to it.
     pub fn new(state: GroupState, weight: u32, policy: FallbackPolicy) -> Self {
         match state {
             _ if weight > 0 => Self::Weighted,
@@ -49,7 +51,7 @@ impl Level {
 }
 
 impl<G> Destination<G> {
-    /// Chooses among the groups that have an instance which can be called, each with its level.
+    /// Selects the groups in the most preferred tier, given all groups that have a usable instance.
     pub fn among(usable: impl IntoIterator<Item = (G, Level)>) -> Self {
         let mut destination = Self {
             level: Level::Nothing,

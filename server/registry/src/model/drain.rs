@@ -1,23 +1,22 @@
-//! An operator's drain of an instance.
+//! Instance drain records.
 
 use crate::model::name::GroupName;
 use crate::model::text::{Author, Reason};
 use crate::model::timestamp::Timestamp;
 
-/// An operator's drain of an instance. The instance gets no new calls, whatever status it reports.
+/// An override that keeps new requests away from an instance, regardless of its reported status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drain {
-    /// The group of the instance.
+    /// The instance's group.
     pub group: GroupName,
-    /// The time of the request.
+    /// When the request was received.
     pub at: Timestamp,
     /// The client that requested the drain.
     pub author: Author,
     /// The reason for the drain.
     pub reason: Reason,
-    /// The end of the drain. `None`: the drain lasts until an
-    /// undrain.
+    /// When the drain expires, or `None` if it lasts until an explicit undrain.
     pub until: Option<Timestamp>,
-    /// The process that has asked for its own drain. `None`: an operator has asked for it.
+    /// The process that drained itself, or `None` if an operator requested the drain.
     pub process: Option<i64>,
 }

@@ -1,4 +1,4 @@
-//! Events: the effects of an applied command, for other parts of the server.
+//! Events that notify the rest of the server about applied commands.
 
 use std::sync::Arc;
 
@@ -10,13 +10,12 @@ use crate::model::revision::Revision;
 use crate::model::text::Identity;
 use crate::model::timestamp::Timestamp;
 
-/// One effect of an applied command. The events of a command are in the order
-/// in which they took effect.
+/// An effect of an applied command. Events are listed in the order they took effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The service has a new view. At most once per service and command.
+    /// The service has a new view. Emitted at most once per service for each command.
     ServiceChanged(ServiceName),
-    /// The service ended at this revision, and has no view any more.
+    /// The service was removed at this revision and no longer has a view.
     ServiceEnded(ServiceName, Revision),
     /// An instance registered.
     LeaseGranted {
@@ -29,64 +28,64 @@ pub enum Event {
         /// Whether the instance is leaving: see [`Event::LeaseLeaving`].
         leaving: bool,
     },
-    /// An instance started or stopped leaving: it drains, or its group is torn down.
+    /// An instance started or stopped *leaving*, meaning that it's draining or its group is being
+    /// torn down.
     LeaseLeaving {
-        /// The lease.
+        /// The affected lease.
         key: LeaseKey,
         /// Whether the instance is leaving.
         leaving: bool,
     },
     /// A lease became SUSPECT.
     LeaseSuspected {
-        /// The lease.
+        /// The affected lease.
         key: LeaseKey,
-        /// The revision of this change. A command that expires the lease must
-        /// name this revision.
+        /// The revision of this change, which a later expiry must match.
         since: Revision,
     },
     /// A SUSPECT lease was renewed.
     LeaseRevived {
-        /// The lease.
+        /// The affected lease.
         key: LeaseKey,
     },
     /// A lease ended: its instance deregistered, expired or registered again.
     LeaseEnded {
-        /// The lease.
+        /// The affected lease.
         key: LeaseKey,
     },
-    /// Instances registered, or left the registry. For the audit file.
+    /// Instances were added or removed. Used for the audit log.
     InstancesChanged(Arc<InstanceChange>),
-    /// Another process has registered the address of an instance. The instance must send
-    /// a keepalive soon.
+    /// Another process registered an instance's address. The instance must send a keepalive soon to
+    /// show that it's still alive.
     AddressReused {
         /// The lease of the instance that must send a keepalive.
         key: LeaseKey,
     },
-    /// Replicas or revoked identities changed, or services ended.
+    /// An entry was added to the cluster history.
     ClusterChanged(Arc<ClusterChange>),
-    /// A change of the history of a service.
+    /// An entry was added to a service's history.
     RouteChanged(Arc<RouteChange>),
     /// A group is being torn down. Its instances must stop.
     GroupRetiring {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
     },
 }
 
-/// Instances of one service that a command added or removed.
+/// The instances that a command added to or removed from one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceChange {
     /// The revision of the change.
     pub revision: Revision,
-    /// The time of the request.
+    /// When the request was received.
     pub at: Timestamp,
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
     /// What happened to the instances.
     pub kind: InstanceChangeKind,
-    /// The instances. After a removal: as they were before.
+    /// The affected instances. For a removal, this is their last state.
     pub instances: Vec<Arc<Instance>>,
 }
 
@@ -97,10 +96,10 @@ pub enum InstanceChangeKind {
     Registered,
     /// A client with this identity deregistered the instances. The identity is empty without TLS.
     Deregistered(Identity),
-    /// The instances sent no keepalives.
+    /// The instances' leases expired.
     Expired,
-    /// Another process has registered the address of the instances.
+    /// Another process took over the instances' addresses.
     AddressReused,
-    /// An operator with this identity revoked the identity that had registered the instances.
+    /// The identity that registered the instances was revoked by this operator.
     Revoked(Identity),
 }

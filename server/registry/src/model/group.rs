@@ -1,4 +1,4 @@
-//! The groups of a service. A group is the instances of one release.
+//! Groups, each of which represents one release of a service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,41 +11,40 @@ use crate::model::timestamp::Timestamp;
 
 pub use crate::model::group_state::GroupState;
 
-/// The properties of a group, except for its instances and its weight.
+/// Per-group state. Instances and weights are stored on the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// The name of the group, unique within the service.
     pub name: GroupName,
-    /// The revision at which its first instance registered. A group that was removed and registers
-    /// again counts as a new group with the same name.
+    /// The revision at which the group's first instance registered. This distinguishes the group
+    /// from earlier ones with the same name.
     pub created: Revision,
-    /// Whether the group has or had weight.
+    /// Whether the group has ever had weight.
     pub had_weight: bool,
-    /// The position of the group in the order in which the groups first got weight. A release with
-    /// a higher number is *newer*. A canary, a rollout or a retry makes a group the newest again.
+    /// Orders releases by when they first received weight; a higher number means a *newer* release.
+    /// A canary, rollout or retry makes the group the newest again.
     pub release_number: u64,
-    /// Whether the group lost its traffic to a rollback, or to another change
-    /// that undid the last raise. Such a group counts as new when it gets
-    /// traffic again.
+    /// Whether the group lost its traffic because its deploy was reverted, by a rollback or
+    /// otherwise. If it receives traffic again, it's treated as a new release.
     pub(crate) was_undone: bool,
-    /// Whether the group ever lost its traffic in a change that does not count as `was_undone`.
+    /// Whether the group has ever lost its traffic to a successor, as opposed to being reverted.
     pub(crate) was_replaced: bool,
-    /// The canary, shift or switch that last raised the weight of the group from 0.
+    /// The last canary, shift or switch that raised the group's weight from 0.
     pub(crate) raise: Option<Arc<RouteChange>>,
     /// The ready capacity that served all traffic just before `raise`.
     pub(crate) capacity_before_raise: u64,
     /// The revision at which the group last lost all of its weight. 0 if it never has.
     pub(crate) idle_since: Revision,
-    /// Whether the proportions of the other groups were changed since `raise`.
+    /// Whether the other groups' relative weights have changed since `raise`.
     pub(crate) were_others_changed: bool,
-    /// The rollback that took the group back. `None` again when the group gets weight or a rule.
+    /// The change that rolled the group back. Cleared when the group is given weight or a rule.
     pub rolled_back_by: Option<Arc<RouteChange>>,
-    /// The rollback of the group, while a rule sends test calls to the group. When the rules end,
-    /// the rollback moves back to `rolled_back_by`.
+    /// Holds the value of `rolled_back_by` while a rule sends test traffic to the group. The
+    /// rollback takes effect again once the group's last rule is removed.
     pub suspended_rollback: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,
-    /// How long its instances may stay to finish calls in flight during a teardown.
+    /// Grace period for in-flight requests during a teardown.
     pub end_streams_after: Duration,
     /// The number of instances.
     pub instances: u32,
@@ -54,7 +53,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// A group without instances or traffic.
+    /// Creates a group with no instances or traffic.
     pub(crate) fn new(name: GroupName, created: Revision) -> Self {
         Self {
             name,
@@ -76,14 +75,14 @@ impl Group {
         }
     }
 
-    /// Whether the rollback of another group may give traffic to this group.
+    /// Returns whether rolling back another group may shift traffic to this one.
     pub(crate) fn can_be_restored(&self) -> bool {
-        // A new group may have the name of a group in the earlier route that was torn down. It must
-        // not get the calls of that group, and `had_weight` tells the two apart.
+        // A new group can reuse the name of a torn-down one. Checking `had_weight` keeps it from
+        // inheriting the old group's traffic.
         self.had_weight && !self.retiring && self.rollback().is_none()
     }
 
-    /// The rollback after which the group gets weight only by a retry.
+    /// Returns the rollback that bars this group from gaining weight without `retry`, if any.
     pub(crate) fn rollback(&self) -> Option<&Arc<RouteChange>> {
         self.rolled_back_by
             .as_ref()
@@ -91,7 +90,7 @@ impl Group {
     }
 }
 
-/// The number of instances of a group by status.
+/// A group's instance counts, by status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// All instances.
@@ -104,12 +103,12 @@ pub struct Tally {
     pub suspect: u32,
     /// DRAINING instances.
     pub draining: u32,
-    /// The capacity of the READY instances.
+    /// Total capacity of the READY instances.
     pub ready_capacity: u64,
 }
 
 impl Tally {
-    /// Counts an instance.
+    /// Adds an instance to the counts.
     pub fn count(&mut self, instance: &Instance) {
         self.instances += 1;
         match instance.status() {

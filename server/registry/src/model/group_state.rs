@@ -1,4 +1,4 @@
-//! The states of a group.
+//! Group lifecycle states.
 
 use std::fmt;
 
@@ -7,17 +7,16 @@ use std::fmt;
 pub enum GroupState {
     /// Never had traffic, or the change that gave it traffic was undone.
     Dark,
-    /// Has weight.
+    /// Currently has weight.
     Active,
-    /// Had traffic before. A rollback can return to it.
+    /// Previously served traffic, and is available as a rollback target.
     Standby,
-    /// A rollback took it back. It gets no calls, also not as a fallback, until an operator retries
-    /// it.
+    /// Was rolled back. Receives no traffic, even as a fallback, until an operator retries it.
     RolledBack,
     /// Being torn down.
     Retiring,
-    /// Has the instances of another region, from a link. It never has weight, and gets calls only
-    /// when no other group can take them.
+    /// Imported from another region by a link. Never has weight, and only receives traffic as a
+    /// last resort.
     Remote,
     /// Registered under the name of a group that was torn down. It may be the old release, revived
     /// by its supervisor, so unlike a dark group it receives no fallback traffic.

@@ -1,4 +1,4 @@
-//! The changes of a service: author, time, reason, and the route before and after.
+//! Service history entries, which record who changed what, when and why.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,28 +9,28 @@ use crate::model::route::Route;
 use crate::model::text::{Author, Reason, RequestId};
 use crate::model::timestamp::Timestamp;
 
-/// The kind of a change to a service.
+/// The kind of change that a history entry records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ChangeKind {
-    /// The first group of the service got all traffic.
+    /// The service's first route was created, sending all traffic to one group.
     Created,
-    /// One group got a share. The other groups kept their proportions.
+    /// One group's share was set, and the others were scaled proportionally.
     Canary,
-    /// New weights.
+    /// The weights were set explicitly.
     Shift,
-    /// One group got all traffic.
+    /// All traffic was switched to one group.
     Switch,
     /// An earlier route was restored.
     Rollback,
-    /// The policy changed. The weights stayed.
+    /// The policy changed, but not the weights.
     Policy,
-    /// The rules changed. The weights stayed.
+    /// The rules changed, but not the weights.
     Rules,
-    /// An instance reported the route that it knew from another cluster.
+    /// A previous cluster's route was recovered from an instance or source.
     Recovered {
-        /// The id of the other cluster. 0 if the route is a guess.
+        /// The previous cluster's ID, or 0 if the route was guessed.
         cluster: u64,
-        /// The revision of the route in the other cluster.
+        /// The route's revision in the previous cluster.
         revision: Revision,
         /// See [`crate::model::view::ServiceView::first_registration_at`].
         first_registration_at: Option<Timestamp>,
@@ -39,66 +39,62 @@ pub enum ChangeKind {
     Teardown,
     /// An instance was drained.
     Drain,
-    /// The drain of an instance was ended.
+    /// An instance was undrained.
     Undrain,
-    /// An instance got another capacity.
+    /// An instance's capacity changed.
     Capacity,
-    /// The state of a rollout changed. The weights stayed.
+    /// A rollout changed state without changing the weights.
     Rollout,
-    /// A source began to replace the instances of a group with weight.
+    /// A source started a rolling update of an active group.
     RollingUpdate,
 }
 
-/// A change of a route, or an operator's change of a group or an instance.
+/// A history entry for a change to a service's route, groups or instances.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteChange {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
-    /// The revision at which the change took effect. 0 in the answer to a dry
-    /// run.
+    /// The revision at which the change took effect, or 0 in a dry run.
     pub revision: Revision,
-    /// The time of the request. Taken
-    /// from the clock of the replica that received the request.
+    /// When the request was received, according to the receiving replica's clock.
     pub at: Timestamp,
     /// The client that requested the change.
     pub author: Author,
     /// The reason for the change.
     pub reason: Reason,
-    /// The id of the request.
+    /// The request's idempotency key.
     pub request_id: RequestId,
-    /// The kind of the change.
+    /// The kind of change.
     pub kind: ChangeKind,
-    /// The group or the instance that was changed. For a change of the capacity, also the new
-    /// capacity. For a rollout, the canary and the new state. `None` for a change of the route.
+    /// The affected group or instance, followed by the new capacity or rollout state if applicable.
+    /// `None` for route changes.
     pub subject: Option<String>,
-    /// The route before the change. `None` for the first route of a service,
-    /// and if the change left the route as it was.
+    /// The previous route. `None` for a service's first route, or if the route wasn't affected.
     pub before: Option<Arc<Route>>,
     /// The route after the change.
     pub after: Arc<Route>,
-    /// The change that first created the route `before`. Rollbacks that only
-    /// restored this route do not count.
+    /// The revision that originally created `before`, ignoring rollbacks that merely restored it.
     pub before_origin: Option<Revision>,
-    /// For a rollback: the change that first created the restored route. After
-    /// the rollback of a group, the policy and the rules can differ.
+    /// For a rollback, the revision that originally created the restored route. A group rollback
+    /// only restores the weights, so the policy and rules may differ from that revision's.
     pub restored: Option<Revision>,
 }
 
 impl RouteChange {
-    /// The change that first created the route `after`. This is the change
-    /// itself, unless it restored an earlier route.
+    /// Returns the revision that originally created `after`.
+    ///
+    /// This is the change's own revision unless it restored an earlier route.
     pub fn origin(&self) -> Revision {
         self.restored.unwrap_or(self.revision)
     }
 
-    /// Whether the weights differ from those before. False for the first route of a service.
+    /// Returns whether the weights changed. Always `false` for a service's first route.
     pub(crate) fn changes_weights(&self) -> bool {
         let before = self.before.as_ref();
         before.is_some_and(|before| before.weights != self.after.weights)
     }
 
-    /// The groups whose weight the change raised from 0. Empty for the first
-    /// route of a service.
+    /// Returns the groups whose weight rose from 0. Empty for a service's first route.
     pub(crate) fn raised(&self) -> impl Iterator<Item = &GroupName> {
         self.before
             .as_deref()
@@ -106,7 +102,7 @@ impl RouteChange {
             .flat_map(move |before| self.after.gained(before))
     }
 
-    /// The groups whose weight the change reduced to 0.
+    /// Returns the groups whose weight dropped to 0.
     pub(crate) fn emptied(&self) -> impl Iterator<Item = &GroupName> {
         self.before
             .as_deref()
@@ -115,7 +111,7 @@ impl RouteChange {
     }
 }
 
-/// Writes a text such as "a switch by ann at revision 12 (release 42)".
+/// Formats the change as a noun phrase, such as "a switch by ann at revision 12 (release 42)".
 impl fmt::Display for RouteChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.kind {
@@ -124,14 +120,14 @@ impl fmt::Display for RouteChange {
             ChangeKind::Shift => "a shift",
             ChangeKind::Switch => "a switch",
             ChangeKind::Rollback => "a rollback",
-            ChangeKind::Policy => "a change of the policy",
-            ChangeKind::Rules => "a change of the rules",
+            ChangeKind::Policy => "a policy change",
+            ChangeKind::Rules => "a rule change",
             ChangeKind::Recovered { .. } => "a recovery",
             ChangeKind::Teardown => "a teardown",
             ChangeKind::Drain => "a drain",
             ChangeKind::Undrain => "an undrain",
-            ChangeKind::Capacity => "another capacity",
-            ChangeKind::Rollout => "a change of a rollout",
+            ChangeKind::Capacity => "a capacity change",
+            ChangeKind::Rollout => "a rollout state change",
             ChangeKind::RollingUpdate => "a rolling update",
         })?;
 

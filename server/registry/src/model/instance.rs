@@ -1,4 +1,4 @@
-//! An instance: one process of one release of a service.
+//! Instances and their leases. An instance is one process serving a service at one address.
 
 pub(crate) mod shared_attributes;
 
@@ -20,41 +20,42 @@ pub use crate::model::metadata::{
     Metadata, Protocol,
 };
 
-/// The largest capacity.
+/// Maximum instance capacity.
 pub const CAPACITY_MAX: u32 = 10_000;
-/// The capacity of an instance that registers without a capacity.
+/// Capacity used when a registration doesn't specify one.
 pub const CAPACITY_DEFAULT: u16 = 100;
-/// The shortest TTL, in milliseconds. An instance must keep its lease when its replica hangs. It
-/// then misses one keepalive (a third of the TTL), waits one second for the answer, and sends the
-/// keepalive to another replica.
+/// Minimum TTL, in milliseconds.
+///
+/// A lease must survive a hung replica. That takes one keepalive interval (a third of the TTL), a
+/// one-second timeout and a retry against another replica.
 pub const TTL_MS_MIN: u64 = 3_000;
-/// The longest TTL, in milliseconds.
+/// Maximum TTL, in milliseconds.
 pub const TTL_MS_MAX: u64 = 600_000;
-/// The TTL of an instance that registers without a TTL, in milliseconds.
+/// TTL used when a registration doesn't specify one, in milliseconds.
 pub const TTL_MS_DEFAULT: u64 = 15_000;
 
-/// The status of an instance, as callers see it.
+/// An instance's effective status, as seen by callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Status {
     /// Registered, not yet able to serve.
     Starting,
-    /// Serving.
+    /// Able to serve traffic.
     Ready,
-    /// The instance may be down: its keepalives stopped, their stream broke, or its source cannot
-    /// tell whether it runs.
+    /// Possibly down: its keepalives stopped, its keepalive stream broke, or its source can't tell
+    /// whether it's running.
     Suspect,
-    /// Finishes its calls and gets no new calls.
+    /// Completing in-flight requests, but receiving no new ones.
     Draining,
 }
 
-/// The status that an instance reports.
+/// An instance's self-reported status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DeclaredStatus {
     /// Not yet able to serve.
     Starting,
     /// Able to serve.
     Ready,
-    /// About to stop.
+    /// Shutting down.
     Draining,
 }
 
@@ -69,23 +70,24 @@ impl fmt::Display for Status {
     }
 }
 
-/// The weight of an instance within its group: 1 to [`CAPACITY_MAX`].
+/// An instance's relative weight within its group, from 1 to [`CAPACITY_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Capacity(NonZeroU16);
 
 impl Capacity {
-    /// Checks the range.
+    /// Creates a capacity.
     ///
     /// # Errors
-    /// Outside of 1 to 10,000.
+    ///
+    /// Fails unless `capacity` is between 1 and 10,000.
     pub fn new(capacity: u32) -> Result<Self, Invalid> {
         match u16::try_from(capacity).ok().and_then(NonZeroU16::new) {
             Some(allowed) if capacity <= CAPACITY_MAX => Ok(Self(allowed)),
-            _ => Err(Invalid::new("capacity", capacity, "must be 1 to 10,000")),
+            _ => Err(Invalid::new("capacity", capacity, "must be between 1 and 10,000")),
         }
     }
 
-    /// The capacity as a number.
+    /// Returns the capacity as an integer.
     pub fn get(self) -> u32 {
         u32::from(self.0.get())
     }
@@ -103,22 +105,23 @@ impl Default for Capacity {
 pub struct Ttl(u32);
 
 impl Ttl {
-    /// Checks the range.
+    /// Creates a TTL from milliseconds.
     ///
     /// # Errors
-    /// Outside of 3 seconds to 10 minutes.
+    ///
+    /// Fails unless the TTL is between 3 seconds and 10 minutes.
     pub fn from_millis(millis: u64) -> Result<Self, Invalid> {
         match u32::try_from(millis) {
             Ok(short) if (TTL_MS_MIN..=TTL_MS_MAX).contains(&millis) => Ok(Self(short)),
             _ => Err(Invalid::new(
                 "ttl",
                 format_args!("{millis} ms"),
-                "must be 3 seconds to 10 minutes",
+                "must be between 3 seconds and 10 minutes",
             )),
         }
     }
 
-    /// The TTL in milliseconds.
+    /// Returns the TTL in milliseconds.
     pub fn as_millis(self) -> u64 {
         u64::from(self.0)
     }
@@ -130,48 +133,45 @@ impl Default for Ttl {
     }
 }
 
-/// The registration of an instance.
+/// The attributes that an instance registers with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceSpec {
-    /// The instance id, unique within the service.
+    /// The instance ID, unique within the service.
     pub id: InstanceId,
-    /// The group, which is the release that the instance runs.
+    /// The group (release) that the instance belongs to.
     pub group: GroupName,
     /// The address that callers connect to.
     pub address: Address,
-    /// The failure domain of the instance.
+    /// The instance's failure domain.
     pub zone: Zone,
-    /// The weight of the instance within its group.
+    /// The instance's relative weight within its group.
     pub capacity: Capacity,
-    /// Further attributes for callers.
+    /// Key-value pairs published to callers.
     pub metadata: Metadata,
-    /// Whether the instance can serve.
+    /// The instance's self-reported status.
     pub status: DeclaredStatus,
-    /// A random number that identifies the process at the address. All
-    /// registrations of the process have the same number. `None`: registrations
-    /// with the same instance id count as one process.
+    /// A random number shared by all registrations from the same process. If `None`, the instance
+    /// ID identifies the process instead.
     pub process_id: Option<NonZeroU32>,
-    /// The first lease of the process, if it lost that lease and registers
-    /// again.
+    /// The process's original lease, if it's re-registering after losing that lease.
     pub first_lease: Option<Revision>,
-    /// The identity that the instance's certificate must prove. `None` if the instance serves
-    /// plain text.
+    /// The identity in the instance's certificate, or `None` if it serves plaintext.
     pub tls_identity: Option<TlsIdentity>,
-    /// Whether the client may end registrations of other services at the same
-    /// address. With TLS, a service must connect from the host of the address.
+    /// Whether this registration may displace other services' instances at the same address. With
+    /// TLS, a service only has this permission if it connects from the host it's registering.
     pub may_take_address: bool,
-    /// The identity of the client that registers the instance. Empty without TLS.
+    /// The registering client's identity. Empty without TLS.
     pub registered_by: Identity,
 }
 
-/// The part of an [`InstanceSpec`] that differs between instances of a batch.
+/// The [`InstanceSpec`] fields that vary within a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchInstance {
-    /// The instance id, unique within the service.
+    /// The instance ID, unique within the service.
     pub id: InstanceId,
     /// The address that callers connect to.
     pub address: Address,
-    /// Whether the instance can serve.
+    /// The instance's self-reported status.
     pub status: DeclaredStatus,
 }
 
@@ -185,48 +185,47 @@ impl From<InstanceSpec> for BatchInstance {
     }
 }
 
-/// A registered instance: its registration, its lease, and what operators set.
-/// Shared by the registry and its views, and never changed in place.
+/// A registered instance, including its lease and any operator overrides.
+///
+/// Instances are shared with published views, so updates are copy-on-write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
     pub(crate) id: InstanceId,
     pub(crate) address: Address,
     pub(crate) attributes: Attributes,
     pub(crate) process_id: Option<NonZeroU32>,
-    /// The revision at which the process of the instance registered first.
+    /// The revision at which this process first registered.
     pub(crate) address_since: Revision,
-    /// The revision of the registration. It identifies the lease.
+    /// The revision of the registration, which serves as the lease ID.
     pub lease: Revision,
-    /// The revision at which the instance became SUSPECT; 0 if it is not
-    /// SUSPECT. An `Option` would need 16 bytes.
+    /// The revision at which the instance became SUSPECT, or 0 if it isn't. Using a sentinel
+    /// instead of an `Option` saves 8 bytes.
     pub(crate) suspect_since: Revision,
-    /// The capacity that an operator set.
+    /// The capacity set by an operator, if any.
     pub capacity_override: Option<Capacity>,
     /// The last status that the instance reported.
     pub(crate) declared_status: DeclaredStatus,
     /// Whether an operator drained the instance.
     pub force_drained: bool,
-    /// Whether the instance is synced, and its group is being torn down. Its source cannot stop the
-    /// instance, so the instance drains instead.
+    /// Whether this is a synced instance in a retiring group. Such instances are drained, because a
+    /// teardown can't stop them.
     pub is_torn_down: bool,
     /// The sequence number of the latest reported status.
     pub(crate) status_sequence: u32,
-    /// Since when the instance is not ready, and why. Set while the instance is SUSPECT, or reports
-    /// another status than READY.
+    /// Set while the instance is SUSPECT or reports a status other than READY.
     pub not_ready: Option<Box<NotReady>>,
 }
 
-/// Since when an instance is not ready, and why.
+/// When and why an instance became unready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotReady {
-    /// The time since which the instance is not ready.
+    /// When the instance became unready.
     pub since: Timestamp,
-    /// What the instance or its source has reported. May be empty.
+    /// The reason given by the instance or its source. May be empty.
     pub reason: Reason,
 }
 
 impl Instance {
-    /// Creates an instance with the lease `lease`.
     pub(crate) fn new(
         member: BatchInstance,
         (process_id, first_lease): (Option<NonZeroU32>, Option<Revision>),
@@ -250,7 +249,8 @@ impl Instance {
         }
     }
 
-    /// Updates `not_ready` after a change of the status. Without `reason`, the last one stays.
+    /// Updates `not_ready` after a status change, keeping the previous reason if `reason` is
+    /// `None`.
     pub(crate) fn record_status(&mut self, at: Timestamp, reason: Option<&Reason>) {
         if self.declared_status == DeclaredStatus::Ready && self.suspect_since().is_none() {
             self.not_ready = None;
@@ -268,27 +268,27 @@ impl Instance {
         }
     }
 
-    /// The instance id, unique within the service.
+    /// Returns the instance ID, which is unique within the service.
     pub fn id(&self) -> &InstanceId {
         &self.id
     }
 
-    /// The group, which is the release that the instance runs.
+    /// Returns the group that the instance belongs to.
     pub fn group(&self) -> &GroupName {
         &self.attributes.shared.group
     }
 
-    /// The address that callers connect to.
+    /// Returns the address that callers connect to.
     pub fn address(&self) -> &Address {
         &self.address
     }
 
-    /// The revision at which the process of the instance registered first.
+    /// Returns the revision at which this process first registered.
     pub fn address_since(&self) -> Revision {
         self.address_since
     }
 
-    /// Whether callers see no difference between two versions of an instance, status aside.
+    /// Returns whether two versions of an instance look the same to callers, ignoring status.
     pub fn is_same_endpoint_as(&self, other: &Instance) -> bool {
         // A new field that callers can see must be compared here, or deltas will omit its changes.
         let Self {
@@ -326,7 +326,7 @@ impl Instance {
             && tls_identity.as_ref() == other.tls_identity()
     }
 
-    /// Whether this instance and `other` belong to the same process.
+    /// Returns whether both instances belong to the same process.
     pub fn is_same_process_as(&self, other: &Instance) -> bool {
         match (self.process_id, other.process_id) {
             (None, None) => self.id == other.id,
@@ -339,50 +339,49 @@ impl Instance {
         self.attributes.shared.may_take_address
     }
 
-    /// The failure domain of the instance.
+    /// Returns the instance's failure domain.
     pub fn zone(&self) -> &Zone {
         &self.attributes.shared.zone
     }
 
-    /// Further attributes for callers.
+    /// Returns the key-value pairs published to callers.
     pub fn metadata(&self) -> Metadata {
         self.attributes.metadata()
     }
 
-    /// A sentence about a problem that the source of the instance has seen, such as a crash loop.
+    /// Describes the problem reported by the instance's source, such as a crash loop, if any.
     pub fn problem(&self) -> Option<String> {
         let problem = quoted(self.metadata().get("trimtab.problem")?);
         Some(format!("Kubernetes reports {problem} for {}", self.id))
     }
 
-    /// The length of all keys and values of its metadata together.
+    /// Returns the total size of the metadata keys and values.
     pub(crate) fn metadata_bytes(&self) -> usize {
         self.attributes.shared.metadata.bytes() + self.attributes.own_metadata.bytes()
     }
 
-    /// The identity that the instance's certificate must prove. `None` if the instance serves
-    /// plain text.
+    /// Returns the identity in the instance's certificate, or `None` if it serves plaintext.
     pub fn tls_identity(&self) -> Option<&TlsIdentity> {
         self.attributes.shared.tls_identity.as_ref()
     }
 
-    /// The identity of the client that registered the instance. Empty without TLS.
+    /// Returns the identity that registered the instance, which is empty without TLS.
     pub fn registered_by(&self) -> &Identity {
         &self.attributes.shared.registered_by
     }
 
-    /// Where a synced instance comes from. `None`: it has registered itself, and has a lease.
+    /// Returns a synced instance's origin, or `None` for a self-registered instance.
     pub fn origin(&self) -> Option<&Origin> {
         self.attributes.shared.origin.as_deref()
     }
 
-    /// Whether the instance comes from this source.
+    /// Returns whether the instance was synced from `source`.
     pub fn is_from_source(&self, source: &SourceName) -> bool {
         self.origin()
             .is_some_and(|origin| origin.from.source == *source)
     }
 
-    /// The status of the instance, as callers see it.
+    /// Returns the effective status, as seen by callers.
     pub fn status(&self) -> Status {
         match self.declared_status {
             _ if self.force_drained || self.is_torn_down => Status::Draining,
@@ -393,31 +392,29 @@ impl Instance {
         }
     }
 
-    /// The revision at which the instance became SUSPECT. `None` if it is not
-    /// SUSPECT.
+    /// Returns the revision at which the instance became SUSPECT, if it currently is.
     pub fn suspect_since(&self) -> Option<Revision> {
         (self.suspect_since.0 > 0).then_some(self.suspect_since)
     }
 
-    /// The capacity with which the instance registered.
+    /// Returns the registered capacity, ignoring any override.
     pub fn declared_capacity(&self) -> Capacity {
         self.attributes.shared.capacity
     }
 
-    /// How long the lease lasts without a keepalive.
+    /// Returns how long the lease lasts without a keepalive.
     pub fn ttl(&self) -> Ttl {
         self.attributes.shared.ttl
     }
 
-    /// The effective capacity: the one that an operator set, or else the
-    /// registered one.
+    /// Returns the operator's capacity override if there is one, or else the registered capacity.
     pub fn capacity(&self) -> u32 {
         self.capacity_override
             .unwrap_or(self.attributes.shared.capacity)
             .get()
     }
 
-    /// The key of the instance's lease.
+    /// Returns the key that identifies the instance's lease.
     pub fn lease_key(&self, service: &ServiceName) -> LeaseKey {
         LeaseKey {
             service: service.clone(),
@@ -427,19 +424,19 @@ impl Instance {
     }
 }
 
-/// Identifies one lease of one instance. Clones share their strings.
+/// Identifies an instance's lease. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseKey {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
-    /// The instance.
+    /// The instance ID.
     pub instance: InstanceId,
     /// The revision of the registration.
     pub lease: Revision,
 }
 
-/// The hash leaves out the service to save time: each registration computes several hashes, and the
-/// other fields differ for almost all leases.
+/// Skips the service name for speed. Each registration hashes the key several times, and the other
+/// two fields are almost always unique.
 impl Hash for LeaseKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.instance.hash(state);

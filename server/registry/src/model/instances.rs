@@ -1,4 +1,4 @@
-//! The instances of one service, sorted by id. The list is shared with the service's views.
+//! A service's instance list, which is shared with its views.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -6,29 +6,27 @@ use std::sync::Arc;
 use crate::model::instance::Instance;
 use crate::model::name::{GroupName, InstanceId};
 
-/// A full list grows by one part in this many.
+/// A full list grows by `1 / GROWTH_DIVISOR` instead of doubling, to limit unused capacity.
 const GROWTH_DIVISOR: usize = 8;
 
-/// A list of instances, sorted by id. Each id occurs once. A clone shares the
-/// whole list until one of the two changes.
+/// A copy-on-write list of instances, sorted by their unique IDs.
 ///
-/// This is a vector and not a tree. An entry takes only 8 bytes, but an
-/// insertion or a removal moves the entries after it. That is fast enough for
-/// [`crate::model::limits::INSTANCES_MAX`] entries.
+/// A vector needs only 8 bytes per entry, much less than a tree. Insertion and removal take linear
+/// time, which is fast enough for [`crate::model::limits::INSTANCES_MAX`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Instances {
     sorted: Arc<Vec<Arc<Instance>>>,
-    /// The size of the metadata of all instances.
+    /// Total metadata size across all instances.
     metadata_bytes: usize,
 }
 
 impl Instances {
-    /// The instance with this id.
+    /// Looks up an instance by ID.
     pub fn get(&self, id: &InstanceId) -> Option<&Arc<Instance>> {
         self.sorted.get(self.search(id).ok()?)
     }
 
-    /// The instances of one group.
+    /// Returns a new list containing only the instances in `group`.
     pub(crate) fn for_group(&self, group: &GroupName) -> Instances {
         let sorted: Vec<_> = self
             .sorted
@@ -47,23 +45,23 @@ impl Instances {
         }
     }
 
-    /// The size of the metadata of all instances.
+    /// Returns the total metadata size across all instances.
     pub(crate) fn metadata_bytes(&self) -> usize {
         self.metadata_bytes
     }
 
-    /// Mutable access to one instance. Its id and metadata must not change.
+    /// Returns a mutable reference to an instance. Its ID and metadata must not be modified.
     pub(crate) fn get_mut(&mut self, id: &InstanceId) -> Option<&mut Arc<Instance>> {
         let index = self.search(id).ok()?;
         Arc::make_mut(&mut self.sorted).get_mut(index)
     }
 
-    /// Mutable access to all instances. Their ids and metadata must not change.
+    /// Iterates mutably over the instances. Their IDs and metadata must not be modified.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Arc<Instance>> {
         Arc::make_mut(&mut self.sorted).iter_mut()
     }
 
-    /// Adds an instance. Returns the instance that it replaces.
+    /// Inserts an instance, returning the previous one with the same ID.
     pub(crate) fn insert(&mut self, instance: Arc<Instance>) -> Option<Arc<Instance>> {
         let index = self.search(instance.id());
         self.metadata_bytes += instance.metadata_bytes();
@@ -85,7 +83,6 @@ impl Instances {
         }
     }
 
-    /// Removes an instance.
     pub(crate) fn remove(&mut self, id: &InstanceId) -> Option<Arc<Instance>> {
         let index = self.search(id).ok()?;
         let removed = Arc::make_mut(&mut self.sorted).remove(index);

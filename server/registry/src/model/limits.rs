@@ -1,38 +1,37 @@
-//! The limits of a registry.
+//! Limits on the size of the registry's state.
 
 /// The maximum number of services.
 pub const SERVICES_MAX: usize = 100_000;
-/// The maximum number of groups of a service, including groups without
-/// instances. A route cannot have more groups than this.
+/// Maximum number of groups per service or route, including groups with no instances.
 pub const GROUPS_MAX: usize = 100;
-/// The maximum number of rules of a route. A caller tries all of them for each call.
+/// Maximum number of rules per route. Callers may evaluate all of them on every request.
 pub const RULES_MAX: usize = 16;
-/// The maximum number of instances of a service. A view with all of them and
-/// their metadata must fit into a message of 64 MiB.
+/// Maximum number of instances per service. A full view, including metadata, must fit in a 64 MiB
+/// message.
 pub const INSTANCES_MAX: usize = 20_000;
-/// The maximum size of the metadata of all instances of a service, in bytes. A caller needs about
-/// six times this memory.
+/// Maximum total instance metadata per service, in bytes. Callers need about six times as much
+/// memory to hold it.
 pub const SERVICE_METADATA_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The maximum number of instances of a service at one address.
+/// Maximum number of instances that one service can register at the same address.
 pub const INSTANCES_PER_ADDRESS_MAX: usize = 64;
-/// The maximum number of route changes that are kept for a service. The same
-/// limit applies to its other changes by operators, and to changes that belong to no service.
+/// Maximum length of a history. This applies separately to each service's route changes, each
+/// service's other changes, and the cluster history.
 pub const HISTORY_MAX: usize = 100;
-/// The maximum number of namespaces of sources that may have instances of one service.
+/// Maximum number of allowed source namespaces per service.
 pub const NAMESPACES_MAX: usize = 100;
 /// The maximum number of revoked identities.
 pub const REVOKED_MAX: usize = 1_000;
-/// The approximate number of changes that are kept for all services together.
-/// If there are more than 10,000 services, each service keeps fewer changes.
+/// Approximate limit on history entries across all services. Beyond 10,000 services, each one keeps
+/// a shorter history.
 pub const HISTORY_TOTAL_MAX: usize = 1_000_000;
-/// The maximum number of drained instances of a service, including those that are not registered.
+/// Maximum number of drains per service, including drains of instances that have since left.
 pub const DRAINS_MAX: usize = 1_000;
-/// The maximum number of answered operator requests that a service remembers.
-/// If there are more than 10,000 services, each service remembers fewer.
+/// Maximum number of operator requests kept per service to detect retries. Beyond 10,000 services,
+/// each one keeps fewer.
 pub const REQUESTS_MAX: usize = 100;
 /// The maximum number of rollouts that are live or can still step back.
 pub const ANALYZED_ROLLOUTS_MAX: usize = 1_000;
-/// The maximum number of ended rollouts that are kept for a service.
+/// Maximum number of finished rollouts retained per service.
 pub const ENDED_ROLLOUTS_MAX: usize = 10;
-/// The maximum number of ended rollouts that are kept for all services together.
+/// Maximum number of finished rollouts retained across all services.
 pub const ENDED_ROLLOUTS_TOTAL_MAX: usize = 10_000;

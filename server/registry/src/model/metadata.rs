@@ -1,4 +1,4 @@
-//! Metadata that an instance registers for its callers.
+//! Key-value metadata that instances publish to callers.
 
 use std::collections::BTreeMap;
 use std::{fmt, iter};
@@ -14,41 +14,41 @@ pub const METADATA_PAIRS_MAX: usize = 32;
 pub const METADATA_KEY_BYTES_MAX: usize = 64;
 /// The maximum length of a value, in bytes.
 pub const METADATA_VALUE_BYTES_MAX: usize = 512;
-/// The maximum length of all keys and values together, in bytes.
+/// Maximum combined length of all keys and values, in bytes.
 pub const METADATA_BYTES_MAX: usize = 4_096;
 
-/// The key by which an instance says which version of HTTP it speaks.
+/// The key that declares an instance's HTTP version.
 const PROTOCOL_KEY: &str = "trimtab.protocol";
 
-/// Ends each key and each value. Keys and values are printable, so they cannot contain it.
+/// Terminates each key and value. This is unambiguous because both must be printable.
 const TERMINATOR: char = '\0';
 
-/// The version of HTTP that an instance speaks.
+/// The HTTP version that an instance serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
-    /// HTTP/1.1: the value `http1`.
+    /// HTTP/1.1, declared as `http1`.
     Http1,
-    /// HTTP/2, also for gRPC: the value `http2`.
+    /// HTTP/2 (including gRPC), declared as `http2`.
     Http2,
 }
 
-/// Key-value pairs for the callers of an instance, sorted by key. Cheap to clone.
+/// An instance's key-value metadata, sorted by key. Cheap to clone.
 ///
-/// All pairs are in one string. A map would take several times the memory.
+/// The pairs are packed into a single string, because a map would use several times as much memory.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Metadata(ArcStr);
 
 // === impl Protocol ===
 
 impl Protocol {
-    /// The protocol with this name.
+    /// Parses `http1` or `http2`.
     pub fn parse(name: &str) -> Option<Self> {
         [Self::Http1, Self::Http2]
             .into_iter()
             .find(|protocol| protocol.as_str() == name)
     }
 
-    /// The name of the protocol in metadata.
+    /// Returns the metadata value for this protocol.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Http1 => "http1",
@@ -60,12 +60,13 @@ impl Protocol {
 // === impl Metadata ===
 
 impl Metadata {
-    /// Checks sizes, counts and characters.
+    /// Validates and packs `pairs`.
     ///
     /// # Errors
-    /// More than 32 pairs, a key that is empty or longer than 64 bytes, a value
-    /// longer than 512 bytes, more than 4 KiB in all, a character that is not printable, or a
-    /// value of `trimtab.protocol` that is no [`Protocol`].
+    ///
+    /// Fails if there are more than 32 pairs or 4 KiB in total, a key isn't 1 to 64 bytes long, a
+    /// value exceeds 512 bytes, a character is unprintable, or `trimtab.protocol` isn't a valid
+    /// [`Protocol`].
     pub fn new(pairs: BTreeMap<String, String>) -> Result<Self, Invalid> {
         check(&pairs)?;
         let pairs = pairs.iter().map(|(key, value)| (&**key, &**value));
@@ -81,13 +82,13 @@ impl Metadata {
         Self(text.into())
     }
 
-    /// The pairs, in the order of their keys.
+    /// Iterates over the pairs in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         let mut parts = self.0.split_terminator(TERMINATOR);
         iter::from_fn(move || Some((parts.next()?, parts.next()?)))
     }
 
-    /// The pairs of `self` and of `other`. No key may be in both.
+    /// Merges two sets of pairs, whose keys must be disjoint.
     pub(crate) fn union(&self, other: &Self) -> Self {
         if other.is_empty() {
             return self.clone();
@@ -98,17 +99,17 @@ impl Metadata {
         Self::from_sorted(pairs)
     }
 
-    /// The pairs that `other` has too.
+    /// Returns the pairs present in both sets.
     pub(crate) fn intersection(&self, other: &Self) -> Self {
         let others: Vec<_> = other.iter().collect();
         Self::from_sorted(self.iter().filter(|pair| others.contains(pair)))
     }
 
-    /// The pairs that `subset` does not have. `None` if `subset` has a pair that is not in `self`.
+    /// Returns `self` minus `subset`, or `None` if `subset` isn't fully contained in `self`.
     pub(crate) fn without(&self, subset: &Self) -> Option<Self> {
         let mut removed = subset.iter().peekable();
 
-        // Both are sorted, so one pass finds all pairs of `subset`.
+        // Both sets are sorted, so a single pass is enough.
         let rest = Self::from_sorted(
             self.iter()
                 .filter(|pair| removed.next_if_eq(pair).is_none()),
@@ -116,23 +117,23 @@ impl Metadata {
         removed.next().is_none().then_some(rest)
     }
 
-    /// The value of a key.
+    /// Returns the value for `key`.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.iter()
             .find_map(|(other, value)| (other == key).then_some(value))
     }
 
-    /// The value of the key `trimtab.protocol`.
+    /// Returns the protocol declared by `trimtab.protocol`, if any.
     pub fn protocol(&self) -> Option<Protocol> {
         Protocol::parse(self.get(PROTOCOL_KEY)?)
     }
 
-    /// The length of all keys and values together.
+    /// Returns the combined length of all keys and values.
     pub fn bytes(&self) -> usize {
         self.0.len() - self.0.matches(TERMINATOR).count()
     }
 
-    /// Whether there are no pairs.
+    /// Returns whether there are no pairs.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -158,7 +159,7 @@ fn check(pairs: &BTreeMap<String, String>) -> Result<(), Invalid> {
             return invalid(&key, "must have keys of 1 to 64 bytes");
         }
         if !key.chars().chain(value.chars()).all(is_printable) {
-            return invalid(&key.escape_debug(), "must have printable characters only");
+            return invalid(&key.escape_debug(), "must contain only printable characters");
         }
         if value.len() > METADATA_VALUE_BYTES_MAX {
             let value = format!("{key}: {} bytes", value.len());
@@ -176,7 +177,7 @@ fn check(pairs: &BTreeMap<String, String>) -> Result<(), Invalid> {
         .sum();
     if total > METADATA_BYTES_MAX {
         let value = format!("{total} bytes");
-        return invalid(&value, "must have at most 4,096 bytes in total");
+        return invalid(&value, "must be at most 4,096 bytes in total");
     }
     Ok(())
 }

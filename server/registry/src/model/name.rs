@@ -1,4 +1,4 @@
-//! Validated names and ids.
+//! Validated names and IDs.
 
 use crate::model::printable::is_printable;
 use crate::model::text::checked_text;
@@ -6,22 +6,22 @@ use crate::model::validation_error::Invalid;
 
 pub use crate::model::address::{ADDRESS_BYTES_MAX, Address};
 
-/// The longest service or group name, in bytes: the maximum length of a DNS
-/// label.
+/// Maximum length of a service or group name, in bytes. Matches the limit for a DNS label.
 pub const NAME_BYTES_MAX: usize = 63;
-/// The longest TLS identity, in bytes.
+/// Maximum length of a TLS identity, in bytes.
 pub const TLS_IDENTITY_BYTES_MAX: usize = 512;
-/// The longest zone, and the longest instance id that is not an address, in bytes: the maximum
-/// length of a host name or of the name of a pod.
+/// Maximum length of a zone or instance ID, in bytes. Matches the limit for hostnames and Pod
+/// names. IDs in `host:port` form use the address limit instead.
 pub const ID_BYTES_MAX: usize = 253;
 
 checked_text!(
-    /// The name of a service, as callers use it. It is in lower case, also in the form
-    /// `GROUP.SERVICE`.
+    /// The name that callers use to reach a service. Always lowercase, even in `GROUP.SERVICE`
+    /// form.
     ServiceName,
     "service",
     |value: &str| {
-        let rule = "must be 1 to 63 of [a-z0-9._-], starting and ending with a letter or digit";
+        let rule = "must be 1 to 63 characters from [a-z0-9._-], starting and ending with a \
+                    letter or digit";
         if value.bytes().any(|byte| byte.is_ascii_uppercase()) {
             return Err(rule);
         }
@@ -29,23 +29,24 @@ checked_text!(
     }
 );
 checked_text!(
-    /// The name of a group, which stands for one release of a service.
+    /// A group name, which identifies one release of a service.
     GroupName,
     "group",
     |value| check_name(
         value,
         NAME_BYTES_MAX,
-        "must be 1 to 63 of [A-Za-z0-9._-], starting and ending with a letter or digit"
+        "must be 1 to 63 characters from [A-Za-z0-9._-], starting and ending with a letter or \
+         digit"
     )
 );
 checked_text!(
-    /// The id of an instance, unique within its service.
+    /// An instance ID, unique within its service.
     InstanceId,
     "instance_id",
     |value: &str| {
-        // The default id is the registered address, which has a colon.
-        let rule = "must be host:port, or 1 to 253 of [A-Za-z0-9._-], starting and ending with a \
-                    letter or digit";
+        // Addresses must be valid IDs, because the ID defaults to the instance's address.
+        let rule = "must be host:port, or 1 to 253 characters from [A-Za-z0-9._-], starting and \
+                    ending with a letter or digit";
         if value.contains(':') {
             crate::model::address::check(value).map_err(|_| rule)
         } else {
@@ -63,13 +64,14 @@ checked_text!(
         check_name(
             value,
             ID_BYTES_MAX,
-            "must be empty or 1 to 253 of [A-Za-z0-9._-], starting and ending with a letter or digit",
+            "must be empty or 1 to 253 characters from [A-Za-z0-9._-], starting and ending with \
+             a letter or digit",
         )
     }
 );
 
 checked_text!(
-    /// The identity that the certificate of an instance must prove.
+    /// The identity that callers expect in an instance's certificate.
     TlsIdentity,
     "TLS identity",
     |value: &str| {
@@ -83,41 +85,44 @@ checked_text!(
 );
 
 impl ServiceName {
-    /// Reads the name that a caller asks for. Case is ignored, as in a host name.
+    /// Parses a service name case-insensitively, like a hostname.
     ///
     /// # Errors
-    /// The name is not valid in lower case either.
+    ///
+    /// Fails if the lowercased name is invalid.
     pub fn parse_ignoring_case(name: &str) -> Result<ServiceName, Invalid> {
         ServiceName::parse(&name.to_ascii_lowercase())
     }
 
-    /// Splits a name of the form `GROUP.SERVICE`. Only the name of the group may have dots. It is
-    /// in lower case: see [`GroupName::eq_ignore_case`].
+    /// Splits a `GROUP.SERVICE` name at its last dot.
+    ///
+    /// The returned group is lowercase, so compare it with [`GroupName::eq_ignore_case`].
     pub fn split_group(&self) -> Option<(GroupName, ServiceName)> {
         let (group, service) = self.as_str().rsplit_once('.')?;
         let service = ServiceName::parse(service).ok()?;
         Some((GroupName::parse(group).ok()?, service))
     }
 
-    /// The name by which callers reach one group of this service, regardless of
-    /// its weight. `None` if the name is too long.
+    /// Returns the `GROUP.SERVICE` name, or `None` if it would be too long.
+    ///
+    /// Callers use this name to reach one group directly, regardless of its weight.
     pub fn for_group(&self, group: &GroupName) -> Option<ServiceName> {
         ServiceName::parse_ignoring_case(&format!("{group}.{self}")).ok()
     }
 }
 
 impl GroupName {
-    /// Whether two groups are the same in a name of the form `GROUP.SERVICE`.
+    /// Compares group names case-insensitively, as `GROUP.SERVICE` lookups do.
     pub fn eq_ignore_case(&self, other: &GroupName) -> bool {
         self.as_str().eq_ignore_ascii_case(other.as_str())
     }
 }
 
-/// Begins the name of a link, which is also the name of its source and of its groups.
+/// The prefix of every link name. A link's source and groups are named after the link.
 pub const LINK_PREFIX: &str = "link.";
 
 impl GroupName {
-    /// Whether the group has the instances of another region. Only a link can have such a group.
+    /// Returns whether this name is reserved for instances that a link imports from another region.
     pub fn is_remote(&self) -> bool {
         self.as_str().starts_with(LINK_PREFIX)
     }
@@ -146,7 +151,7 @@ pub(crate) fn check_name(
     if valid { Ok(()) } else { Err(rule) }
 }
 
-/// The service that a caller is part of, and its group if it is known.
+/// The service that a caller belongs to, and its group if known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CallerService {
     /// The caller's own service.
@@ -155,7 +160,7 @@ pub struct CallerService {
     pub group: Option<GroupName>,
 }
 
-/// Writes `SERVICE` or `SERVICE/GROUP`.
+/// Formats as `SERVICE` or `SERVICE/GROUP`.
 impl std::fmt::Display for CallerService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.group {

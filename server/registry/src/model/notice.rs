@@ -1,90 +1,89 @@
-//! Texts for an operator, with the next steps that they advise.
+//! Operator-facing messages and their suggested next steps.
 //!
-//! A step is a value, so that the command line can print it and the console can offer a button.
+//! Steps are structured data so that the CLI can print a command and the console can show a button.
 
 use std::fmt::Display;
 
-/// A warning, or the reason of a rejection.
+/// A warning or rejection message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     /// One or more sentences, without a final period.
     pub text: String,
-    /// The choices of the operator.
+    /// Actions that the operator can choose from.
     pub next_steps: Vec<NextStep>,
 }
 
-/// An action that a text advises.
+/// A suggested action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NextStep {
-    /// When the action is right, such as "To go back".
+    /// The phrase that introduces the command, such as "To roll back".
     pub purpose: String,
-    /// What to do.
+    /// The action to take.
     pub verb: Verb,
-    /// The service. Empty if the verb needs no service, or if the operator must choose one.
+    /// The service to act on. Empty if not applicable or left to the operator.
     pub service: String,
-    /// The group, instance or namespace. Empty if the verb needs none, or if the operator must
-    /// choose one.
+    /// The group, instance or namespace to act on. Empty if not applicable or left to the operator.
     pub target: String,
 }
 
 /// What an operator can do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// Describe the service.
+    /// Show the service's status.
     Status,
     /// List the services.
     ListServices,
-    /// List the instances of the service.
+    /// List the service's instances.
     ListInstances,
-    /// List the changes of the service.
+    /// Show the service's history.
     History,
-    /// Give the target group a share of the calls.
+    /// Send a share of traffic to the target group.
     Canary,
     /// Bake the target group, or join its running bake.
     Bake,
-    /// Set the weights of the service.
+    /// Set the service's weights.
     Shift,
-    /// Give the target group all calls.
+    /// Send all traffic to the target group.
     Switch,
-    /// Give the target group all calls, although it was rolled back or torn down.
+    /// Send all traffic to the target group, even if it was rolled back or torn down.
     RetrySwitch,
-    /// Take all calls from the target group.
+    /// Roll back the target group.
     Rollback,
-    /// Take all calls from the target group, although a newer release then gets more calls.
+    /// Roll back the target group, even if that sends more traffic to a newer release.
     ForceRollback,
-    /// End the target group.
+    /// Tear down the target group.
     Teardown,
-    /// Delete the services that have had no instance for long.
+    /// Delete services that haven't had any instances for a long time.
     ForgetUnused,
-    /// Send no more calls to the target instance.
+    /// Drain the target instance.
     Drain,
-    /// End the drain of the target instance.
+    /// Undrain the target instance.
     Undrain,
-    /// List the rollouts of all services.
+    /// List rollouts across all services.
     ListRollouts,
-    /// Describe the newest rollout of the service.
+    /// Show the service's latest rollout.
     RolloutStatus,
     /// Start a rollout of the target group.
     StartRollout,
-    /// Start a rollout of the target group, although it was rolled back.
+    /// Start a rollout of the target group, even if it was rolled back.
     RetryRollout,
-    /// Wait for the end of the rollout of the target group.
+    /// Wait for the target group's rollout to finish.
     AwaitRollout,
-    /// Make the next step of the rollout of the target group.
+    /// Advance the target group's rollout by one step.
     Promote,
-    /// Make all remaining steps of the rollout of the target group.
+    /// Promote the target group to 100%, skipping the remaining steps.
     PromoteAll,
-    /// Roll back the rollout of the target group.
+    /// Abort the target group's rollout and roll it back.
     Abort,
     /// List the sources.
     ListSources,
-    /// Let the target namespace have instances of the service.
+    /// Allow the target namespace to provide instances of the service.
     AllowSource,
-    /// Stop the target namespace from having instances of the service.
+    /// Stop accepting instances of the service from the target namespace.
     DenySource,
-    /// End the revocation of an identity.
+    /// Restore a revoked identity.
     RestoreIdentity,
-    /// Describe the replicas.
+    /// Show the status of each replica.
     ClusterStatus,
 }
 
@@ -107,7 +106,7 @@ impl From<String> for Notice {
 }
 
 impl NextStep {
-    /// Creates a step without a service and without a target.
+    /// Creates a step with no service or target.
     pub fn new(purpose: impl Into<String>, verb: Verb) -> Self {
         Self {
             purpose: purpose.into(),

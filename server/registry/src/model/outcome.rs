@@ -1,4 +1,4 @@
-//! Outcomes of commands.
+//! The results of applying commands.
 
 use std::sync::Arc;
 
@@ -15,21 +15,23 @@ use crate::model::rollout::Rollout;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Applied {
-    /// The outcome, or why the command changed nothing.
+    /// The command's outcome, or the reason it was rejected.
     pub outcome: Result<Outcome, Rejection>,
-    /// The effects. Empty after a rejection.
+    /// The events to dispatch. Empty if the command was rejected.
     pub events: Vec<Event>,
 }
 
-/// The outcome of a command. `revision` is the log position of the change. If nothing changed, and
-/// in a dry run, `revision` is the position of the newest earlier change.
+/// The outcome of an accepted command.
+///
+/// `revision` is the log index of the change. For a no-op or dry run, it's the index of the most
+/// recent earlier change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The outcome of `Register`.
     Registered {
         /// The service's revision.
         revision: Revision,
-        /// The new lease. 0 in a dry run.
+        /// The new lease, or 0 in a dry run.
         lease: Revision,
     },
     /// The outcome of `SetStatus`.
@@ -39,8 +41,7 @@ pub enum Outcome {
     },
     /// The outcome of `Deregister`.
     Deregistered {
-        /// The service's revision. If the service is unknown, the registry's
-        /// revision.
+        /// The service's revision, or the registry's if the service doesn't exist.
         revision: Revision,
         /// False if the lease had already ended.
         existed: bool,
@@ -75,37 +76,37 @@ pub enum Outcome {
     Forgotten {
         /// The registry's revision.
         revision: Revision,
-        /// The services that were registered.
+        /// The requested services that existed and were deleted.
         services: Vec<ServiceName>,
     },
     /// The outcome of `Revoke`.
     Revoked {
-        /// False if all identities were revoked, or restored, before.
+        /// False if every identity was already in the requested state.
         changed: bool,
-        /// The instances that the revoked identities had registered. These instances are removed.
+        /// The instances that were removed because a revoked identity had registered them.
         removed: Vec<LeaseKey>,
     },
-    /// The outcome of all commands about rollouts.
+    /// The outcome of any rollout command.
     Rollout {
-        /// The rollout after the command. Its id is 0 in the dry run of a start.
+        /// The updated rollout. Its ID is 0 if it was created by a dry run.
         rollout: Arc<Rollout>,
-        /// Whether a start found the rollout, instead of creating it.
+        /// Whether a start request joined an existing rollout instead of creating one.
         joined: bool,
-        /// The changes of routes.
+        /// The resulting route changes.
         routed: RouteUpdate,
     },
     /// The outcome of `SyncInstances`.
     Synced {
-        /// The service's revision. 0 if it does not exist.
+        /// The service's revision, or 0 if the service doesn't exist.
         revision: Revision,
-        /// False if the registry is as before.
+        /// Whether the command changed any state.
         changed: bool,
-        /// The instances that the registry does not have, with the reason.
+        /// The rejected instances, each with its reason.
         rejected: Vec<(InstanceId, Rejection)>,
     },
     /// The outcome of `AllowSource` and `RemoveSource`.
     SourceChanged {
-        /// False if all was as requested before.
+        /// Whether the command changed any state.
         changed: bool,
         /// The number of instances that were removed.
         removed: u32,
@@ -115,7 +116,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// The warnings of a change of routes.
+    /// Returns the warnings from a shift, rollback or rollout command.
     pub(crate) fn warnings(&self) -> &[Notice] {
         match self {
             Self::Shifted(routed) | Self::RolledBack(routed) | Self::Rollout { routed, .. } => {
@@ -126,7 +127,7 @@ impl Outcome {
     }
 }
 
-/// The number of leases that an `ExpireLeases` changed.
+/// Counts of the leases affected by an `ExpireLeases` command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryResult {
     /// Leases that became SUSPECT.
@@ -135,17 +136,17 @@ pub struct ExpiryResult {
     pub revived: u32,
     /// Leases that expired.
     pub expired: u32,
-    /// Leases that changed after the leader's decision, and were skipped.
+    /// Leases that were skipped because the leader's decision was out of date.
     pub stale: u32,
 }
 
-/// The outcome of a change of routes.
+/// The outcome of a command that can change routes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteUpdate {
-    /// The revision of the change. When nothing changed, and in a dry run,
-    /// the revision of the newest route among the services.
+    /// The revision of the change. For a no-op or dry run, this is the latest route revision among
+    /// the requested services.
     pub revision: Revision,
-    /// The changes of the routes that changed, in the order of the request.
+    /// One entry per modified route, in request order.
     pub changes: Vec<Arc<RouteChange>>,
     /// Warnings for the operator.
     pub warnings: Vec<Notice>,
@@ -158,13 +159,13 @@ pub struct RouteUpdate {
 pub enum Effect {
     /// The command changed at least one route.
     Changed,
-    /// The routes were already as requested.
+    /// The routes already matched the request.
     Unchanged,
-    /// An earlier command with the same request id changed the routes.
+    /// The command was a retry, and an earlier attempt had already changed the routes.
     Replayed,
 }
 
-/// The result of a command that was not refused.
+/// An accepted command's outcome and events.
 #[derive(Debug)]
 pub(crate) struct Output<O = Outcome> {
     pub(crate) outcome: O,
@@ -172,7 +173,6 @@ pub(crate) struct Output<O = Outcome> {
 }
 
 impl<O> Output<O> {
-    /// A result without events.
     pub(crate) fn without_events(outcome: O) -> Self {
         let events = Vec::new();
         Self { outcome, events }
@@ -187,7 +187,7 @@ impl<O> Output<O> {
 }
 
 impl Output<RouteUpdate> {
-    /// Adds the changes of other routes at the same revision.
+    /// Merges in changes that the same command made to other routes.
     pub(crate) fn append(&mut self, other: Self) {
         let routed = &mut self.outcome;
         routed.revision = routed.revision.max(other.outcome.revision);

@@ -1,4 +1,4 @@
-//! The policy of a route: how callers balance and fall back.
+//! Route policies, which configure load balancing, fallback and outlier detection.
 
 use crate::model::group_state::GroupState;
 use crate::model::validation_error::Invalid;
@@ -6,10 +6,11 @@ use crate::model::validation_error::Invalid;
 const SECOND_MS: u32 = 1_000;
 const HOUR_MS: u32 = 3_600 * SECOND_MS;
 
-/// The number of instances of each group that a caller connects to. 0: all. A
-/// subset larger than half of the largest service would save nothing.
+/// Number of instances per group that each caller connects to, or 0 for all of them.
+///
+/// The limit is half the maximum service size, beyond which subsetting has no real benefit.
 pub type SubsetSize = Count<0, 10_000>;
-/// The time in which callers raise a new instance to its share. 0: at once.
+/// How long callers take to ramp a new instance up to its full share. 0 disables slow start.
 pub type SlowStart = Span<0, HOUR_MS>;
 /// The number of consecutive failures that eject an instance.
 pub type ConsecutiveFailures = Count<1, 1_000>;
@@ -18,38 +19,37 @@ pub type EjectedPercent = Count<1, 100>;
 /// The duration of the first ejection.
 pub type BaseEjection = Span<1, HOUR_MS>;
 
-/// How callers balance, and when they fall back.
+/// A service's load balancing and fallback settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoutePolicy {
-    /// The groups without weight that get calls if no group with weight has a ready instance.
+    /// Where traffic goes when no weighted group has a ready instance.
     pub fallback: FallbackPolicy,
     /// How a caller chooses an instance within a group.
     pub balancing: Balancing,
     /// Whether callers prefer instances in their own zone.
     pub prefer_zone: bool,
-    /// The number of instances of each group that a caller connects to.
+    /// Number of instances per group that each caller connects to.
     pub subset_size: SubsetSize,
-    /// The time in which callers raise a new instance to its share.
+    /// How long callers take to ramp a new instance up to its full share.
     pub slow_start: SlowStart,
-    /// When a caller ejects an instance.
+    /// Outlier detection settings.
     pub outliers: OutlierPolicy,
 }
 
-/// The groups without weight that get calls if no group with weight has a ready instance.
+/// Where traffic goes when no weighted group has a ready instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FallbackPolicy {
-    /// No group: the calls fail.
+    /// Fail requests instead of falling back.
     None,
-    /// Standby groups, then groups that are being torn down, then those of other regions.
+    /// Fall back to standby, retiring and remote groups, in that order.
     Standby,
-    /// Standby groups, then dark groups, then groups that are being torn down, then those of other
-    /// regions.
+    /// Fall back to standby, dark, retiring and remote groups, in that order.
     #[default]
     Dark,
 }
 
 impl FallbackPolicy {
-    /// Whether a group in this state can get calls.
+    /// Returns whether a group in `state` may receive traffic.
     pub fn allows(self, state: GroupState) -> bool {
         match state {
             GroupState::Active => true,
@@ -63,31 +63,30 @@ impl FallbackPolicy {
 /// How a caller chooses an instance within a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Balancing {
-    /// The less loaded of two random instances.
+    /// Pick the less loaded of two random instances.
     #[default]
     LeastLoaded,
-    /// Each instance in turn.
+    /// Pick each instance in turn.
     RoundRobin,
-    /// The instance that the hash of the call's key selects.
+    /// Pick an instance by hashing the request's key.
     ConsistentHash,
 }
 
-/// When a caller ejects an instance: it sends the instance no calls for some
-/// time, because calls failed.
+/// Outlier detection settings, which control when callers temporarily eject a failing instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutlierPolicy {
     /// Whether ejection is disabled.
     pub disabled: bool,
     /// The number of consecutive failures that eject an instance.
     pub consecutive_failures: ConsecutiveFailures,
-    /// The maximum percentage of a group that is ejected at the same time. One
-    /// instance may always be ejected.
+    /// Maximum percentage of a group that can be ejected at once. At least one instance can always
+    /// be ejected.
     pub max_ejected_percent: EjectedPercent,
     /// The duration of the first ejection.
     pub base_ejection: BaseEjection,
 }
 
-/// These are Envoy's defaults, which are proven in practice.
+/// Matches Envoy's well-tested defaults.
 impl Default for OutlierPolicy {
     fn default() -> Self {
         Self {
@@ -99,15 +98,16 @@ impl Default for OutlierPolicy {
     }
 }
 
-/// A number from `MIN` to `MAX`.
+/// An integer in the range `MIN..=MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Count<const MIN: u32, const MAX: u32>(u32);
 
 impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
-    /// Checks the value of a `field`.
+    /// Creates a count.
     ///
     /// # Errors
-    /// Less than `MIN` or more than `MAX`.
+    ///
+    /// Returns an error naming `field` if `count` is outside `MIN..=MAX`.
     pub fn new(field: &str, count: u32) -> Result<Self, Invalid> {
         if (MIN..=MAX).contains(&count) {
             return Ok(Self(count));
@@ -115,58 +115,59 @@ impl<const MIN: u32, const MAX: u32> Count<MIN, MAX> {
         Err(Invalid::new(
             field,
             count,
-            format!("must be {MIN} to {MAX}"),
+            format!("must be between {MIN} and {MAX}"),
         ))
     }
 
-    /// The value as a number.
+    /// Returns the count as an integer.
     pub fn get(self) -> u32 {
         self.0
     }
 }
 
-/// The default is the minimum.
+/// Defaults to `MIN`.
 impl<const MIN: u32, const MAX: u32> Default for Count<MIN, MAX> {
     fn default() -> Self {
         Self(MIN)
     }
 }
 
-/// A time from `MIN` to `MAX` milliseconds.
+/// A duration in the range `MIN..=MAX` milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span<const MIN: u32, const MAX: u32>(u32);
 
 impl<const MIN: u32, const MAX: u32> Span<MIN, MAX> {
-    /// Checks the value of a `field`.
+    /// Creates a span from milliseconds.
     ///
     /// # Errors
-    /// Less than `MIN` or more than `MAX` milliseconds.
+    ///
+    /// Returns an error naming `field` if `millis` is outside `MIN..=MAX`.
     pub fn from_millis(field: &str, millis: u64) -> Result<Self, Invalid> {
         match u32::try_from(millis) {
             Ok(short) if (MIN..=MAX).contains(&short) => Ok(Self(short)),
             _ => {
                 let min = format_millis(u64::from(MIN));
                 let max = format_millis(u64::from(MAX));
-                let rule = format!("must be {min} to {max}");
+                let rule = format!("must be between {min} and {max}");
                 Err(Invalid::new(field, format_millis(millis), rule))
             }
         }
     }
 
-    /// The time in milliseconds.
+    /// Returns the duration in milliseconds.
     pub fn as_millis(self) -> u64 {
         u64::from(self.0)
     }
 }
 
-/// The default is the minimum.
+/// Defaults to `MIN`.
 impl<const MIN: u32, const MAX: u32> Default for Span<MIN, MAX> {
     fn default() -> Self {
         Self(MIN)
     }
 }
 
-/// Formats a time in the largest unit that gives a whole number.
+/// Formats a duration as whole hours, seconds or milliseconds, using the largest exact unit.
 fn format_millis(millis: u64) -> String {
     let units = [(u64::from(HOUR_MS), "h"), (u64::from(SECOND_MS), "s")];
     let exact = units.iter().find(|(unit, _)| millis.is_multiple_of(*unit));

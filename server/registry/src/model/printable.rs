@@ -1,22 +1,22 @@
-//! Text that clients chose, and that operators read on a terminal.
+//! Sanitizes untrusted client text for display in a terminal.
 
-/// The longest name in [`quoted`], in bytes: a name that a client chose, and its identity.
+/// Length at which [`quoted`] truncates, in bytes. Leaves room for a client's name and identity.
 const QUOTED_BYTES_MAX: usize = 128;
 
-/// The longest name that a client can choose for itself, in bytes.
+/// Maximum length of a client's self-reported name, in bytes.
 const CLIENT_NAME_BYTES_MAX: usize = 64;
 
-/// Whether a terminal shows this character, and the text around it stays as it is. Control
-/// characters can move the cursor. Others reverse the direction of the text, end the line or are
-/// invisible.
+/// Returns whether a character is safe to display in a terminal.
+///
+/// This excludes control characters, bidirectional overrides, line separators and invisible
+/// characters, all of which can be used to disguise output.
 pub fn is_printable(character: char) -> bool {
-    // This shortcut saves time: each registration checks all its metadata, which is almost always
-    // ASCII.
+    // Fast path: every registration validates all of its metadata, which is almost always ASCII.
     if character.is_ascii() {
         return !character.is_ascii_control();
     }
 
-    // U+200C and U+200D are invisible too, but are allowed, because words and emoji need them.
+    // U+200C and U+200D are also invisible, but some languages and emoji depend on them.
     let is_hidden = matches!(
         character,
         '\u{61c}'
@@ -34,7 +34,7 @@ pub fn is_printable(character: char) -> bool {
     !character.is_control() && !is_hidden
 }
 
-/// Removes characters that are not printable, and limits the length.
+/// Strips unprintable characters and truncates the result to `bytes_max`.
 pub fn shortened(text: &str, bytes_max: usize) -> String {
     let mut bytes = 0;
     text.chars()
@@ -46,8 +46,9 @@ pub fn shortened(text: &str, bytes_max: usize) -> String {
         .collect()
 }
 
-/// A name that a client chose for itself, as one word. With spaces it could look like the name of
-/// another client, followed by its identity.
+/// Sanitizes a client's self-reported name, replacing whitespace with underscores.
+///
+/// A name containing spaces could pass for another client's name followed by its identity.
 pub fn sanitize_client_name(text: &str) -> String {
     shortened(
         &text.replace(char::is_whitespace, "_"),
@@ -55,8 +56,9 @@ pub fn sanitize_client_name(text: &str) -> String {
     )
 }
 
-/// A name for a sentence, in quotes. Otherwise a client could add sentences of its own, with
-/// commands.
+/// Quotes, escapes and truncates an untrusted name for use in a message.
+///
+/// This keeps a client from injecting text that looks like our own advice or commands.
 pub fn quoted(name: &str) -> String {
     let mut text = shortened(name, QUOTED_BYTES_MAX);
     if text.len() < name.len() {
@@ -70,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_shortened_between_characters_and_keeps_only_printable_ones() {
+    fn truncates_at_char_boundary_and_strips_unprintable_chars() {
         assert_eq!(shortened(&"é".repeat(100), 129).chars().count(), 64);
         assert_eq!(shortened("a\nb\u{202e}c\u{200b}\u{1b}[2J", 10), "abc[2J");
         let emoji = "\u{1f9d1}\u{200d}\u{1f4bb}";
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_name_is_one_word() {
+    fn client_name_has_no_whitespace() {
         assert_eq!(
             sanitize_client_name("sidecar~10.0.0.7~shop-7"),
             "sidecar~10.0.0.7~shop-7"
@@ -91,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn name_cannot_leave_its_quotes() {
+    fn quoted_name_is_escaped_and_truncated() {
         assert_eq!(quoted("web-1"), "\"web-1\"");
         assert_eq!(quoted("a\". Run b"), "\"a\\\". Run b\"");
         let longest = "a".repeat(QUOTED_BYTES_MAX);

@@ -1,5 +1,7 @@
-//! Rejections: why a command changed nothing, and what the user can do about
-//! it.
+//! Errors for rejected commands, with advice on how to resolve them.
+//!
+//! Messages are shown to operators. They have no final period, because the server appends a
+//! sentence for each of [`Rejection::next_steps`].
 
 mod deploy;
 mod next_steps;
@@ -22,7 +24,7 @@ pub use deploy::DeployRejection;
 pub use rollout::RolloutRejection;
 pub use too_few_ready::{Requirement, TooFewReady};
 
-/// Why a command changed nothing.
+/// The reason a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Rejection {
     /// A value in the command is invalid.
@@ -33,20 +35,21 @@ pub enum Rejection {
     #[error(transparent)]
     NotFound(#[from] Missing),
 
-    /// A rollout forbids the command, or a command about a rollout is not possible.
+    /// The command conflicts with a rollout's state.
     #[error(transparent)]
     Rollout(#[from] RolloutRejection),
 
-    /// A step of a deploy is out of order, or conflicts with another deploy.
+    /// A deploy step is out of order or conflicts with another deploy.
     #[error(transparent)]
     Deploy(#[from] DeployRejection),
 
-    /// The route has another revision than the request expects.
+    /// The route isn't at the expected revision.
     #[error(
-        "the route of service {service} is at revision {current}, not {expected}: its last change was {last}. If you still want your change, repeat it and expect revision {current}"
+        "the route for {service} is at revision {current}, not {expected}; the last change was \
+         {last}. To apply your change anyway, retry with revision {current}"
     )]
     RevisionMismatch {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The expected revision.
         expected: Revision,
@@ -56,62 +59,60 @@ pub enum Rejection {
         last: String,
     },
 
-    /// A group that gains weight has too few ready instances or too little
-    /// ready capacity.
+    /// A group doesn't have enough ready instances or capacity for its new weight.
     #[error("{0}. Start more instances")]
     TooFewReady(Box<TooFewReady>),
 
-    /// The group of a new rule has no ready instance.
+    /// A new rule targets a group with no ready instances.
     #[error(
-        "group {group} of service {service} has no ready instance, so it cannot take the calls of a rule. \
-         Start an instance"
+        "{service} {group} has no ready instances to serve this rule. Start an instance first"
     )]
     RuleWithoutInstance {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
     },
 
-    /// A canary needs another group that takes the rest.
+    /// No other group can serve the traffic that the canary doesn't take.
     #[error(
-        "group {group} cannot share the calls of service {service}: no other group with weight {}",
+        "cannot split traffic with {service} {group}: no other active group {}",
         if *.requires_ready { "has a ready instance" } else { "exists" }
     )]
     NoOtherGroup {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The canary.
         group: GroupName,
-        /// Whether other groups have weight, but no ready instance.
+        /// Whether other groups have weight but lack ready instances.
         requires_ready: bool,
     },
 
-    /// The group is being torn down. It accepts no instances and no weight.
+    /// The group is being torn down, so it can't accept new instances or weight.
     #[error(
-        "group {group} of service {service} is being torn down: \
-         use another group, or wait until its instances are gone"
+        "{service} {group} is being torn down; use another group, or wait for its instances to \
+         stop"
     )]
     GroupRetiring {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
     },
 
-    /// The group has the instances of another region.
+    /// The group is imported from another region.
     #[error(
-        "group {0} has the instances of another region. It gets calls only when no local instance \
-         is ready, and only its link can change it"
+        "group {0} is imported from another region and can only be changed by its link. It only \
+         receives traffic when no local instance is ready"
     )]
     GroupRemote(GroupName),
 
-    /// The group was rolled back, and the change is not a retry.
-    #[error("group {group} of service {service} was taken back by {by}. Nothing was changed")]
+    /// The group was rolled back, and the request didn't set `retry`.
+    #[error("{service} {group} was reverted by {by}. Nothing was changed")]
     RolledBack {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
         /// A description of the rollback, with its author and reason.
         by: String,
@@ -119,51 +120,49 @@ pub enum Rejection {
 
     /// The group cannot be torn down while it has weight.
     #[error(
-        "group {group} of service {service} still gets {}% of the calls: {}",
+        "{service} {group} still receives {}% of traffic; {}",
         percent(*.weight),
-        if *.only { "it is the only group, so its teardown ends the service" } else { "give them to another group first" }
+        if *.only { "it's the only group, so tearing it down would remove the service" } else { "shift its traffic to another group first" }
     )]
     GroupHasWeight {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
-        /// The weight of the group, in parts per 10,000.
+        /// The group's weight, in basis points.
         weight: u32,
-        /// Whether this is the service's only group. Then `force` tears it
-        /// down.
+        /// Whether this is the service's only group, in which case `force` allows the teardown.
         only: bool,
     },
 
     /// The change would leave the service without a ready instance.
     #[error(
-        "without {description}, service {service} has no ready instance, and all its calls fail unless they can go to another region. Start other instances first"
+        "{service} would have no ready instances without {description}, so requests would fail \
+         unless another region can serve them. Start other instances first"
     )]
     LastReady {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The instances that would leave, for example "instance i1".
+        /// The instances that would stop serving, such as "instance i1".
         description: String,
     },
 
-    /// The rollback has no route to restore, or it is not certain which route
-    /// is the right one.
+    /// There is no usable route to roll back to, or the choice is ambiguous.
     #[error("{cause}. Nothing was changed")]
     RollbackBlocked {
-        /// Why no route is restored.
+        /// Why the rollback is blocked.
         cause: RollbackBlocked,
-        /// What an operator may do instead.
+        /// Alternatives to suggest to the operator.
         choices: Vec<NextStep>,
     },
 
     /// The requested revision is not in the history.
     #[error(
-        "revision {revision} is not in the history of service {service}, \
-         which holds {}",
+        "revision {revision} is not in the history of {service}, which contains {}",
         describe_span(*.oldest, *.newest)
     )]
     NotInHistory {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The requested revision.
         revision: Revision,
@@ -173,40 +172,41 @@ pub enum Rejection {
         newest: Option<Revision>,
     },
 
-    /// A group of the route to restore is gone.
+    /// The route being restored uses a group that is no longer available.
     #[error(
-        "cannot restore the route of revision {revision} of service {service}: its group {group} {}",
+        "cannot restore {service} to revision {revision}: group {group} {}",
         .reason
     )]
     GroupGone {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The revision whose route was to be restored.
+        /// The revision being restored.
         revision: Revision,
-        /// The group.
+        /// The group name.
         group: GroupName,
         /// What happened to the group.
         reason: GoneReason,
     },
 
-    /// The request id belongs to another request.
+    /// The request ID was already used for a different request.
     #[error(
-        "request id {request_id:?} was already used for another change: {earlier}. Nothing was changed now. Use a new id"
+        "request ID {request_id:?} was already used for a different change ({earlier}); retry \
+         with a new ID"
     )]
     RequestIdReused {
-        /// The id.
+        /// The request ID.
         request_id: String,
-        /// A description of the request that used the id.
+        /// A description of the request that first used the ID.
         earlier: String,
     },
 
-    /// Another request about the same route or instance was answered after this
-    /// one started.
+    /// A conflicting request for the same route or instance was applied after this one started.
     #[error(
-        "service {service} was changed after this request started: {newer}; {now}. Repeat your change if you still want it"
+        "{service} changed while this request was in flight: {newer}, and {now}. Retry if the \
+         change is still needed"
     )]
     Superseded {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// A description of the newer request.
         newer: String,
@@ -223,135 +223,137 @@ pub enum Rejection {
         description: String,
     },
 
-    /// A repeated request was carried out before, and a later change has undone it.
+    /// The request is a retry of a change that was applied and later reverted.
     #[error(
-        "request {request_id:?} ({description}) was carried out before, and a later change has undone it. Nothing was changed now. To do it again, use a new id"
+        "request {request_id:?} ({description}) was already applied and later undone; use a new \
+         request ID to apply it again"
     )]
     Undone {
-        /// The id.
+        /// The request ID.
         request_id: String,
         /// A description of the request.
         description: String,
     },
 
-    /// The registry does not know all requests that were answered since this
-    /// one started.
+    /// The retained request history isn't sufficient to rule out a conflict.
     #[error(
-        "this request to service {service} started at revision {started}, and the registry does not know all requests since then. Check the service, then repeat the request"
+        "cannot check for conflicting changes to {service} since revision {started}, when this \
+         request started. Check the service's status, then retry"
     )]
     StartedTooEarly {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The registry's revision when the request started.
         started: Revision,
     },
 
-    /// A limit of the registry is reached.
-    #[error("{description} has reached the limit of {limit}: {remedy}")]
+    /// The command would exceed a registry limit.
+    #[error("{description} has reached the limit of {limit}; {remedy}")]
     Full {
         /// The quantity that reached its limit.
         description: String,
         /// The limit.
         limit: u64,
-        /// What the user can do.
+        /// How to get back under the limit.
         remedy: String,
-        /// The action that carries out the remedy, if there is one.
+        /// The command that performs the remedy, if any.
         verb: Option<Verb>,
     },
 
-    /// A service to forget has instances.
+    /// The service can't be forgotten because it still has instances.
     #[error(
-        "service {service} has {}. Only a service without instances can be forgotten", pluralize(.instances, "instance")
+        "cannot forget service {service}: it still has {}", pluralize(.instances, "instance")
     )]
     InUse {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The number of instances that the service has.
+        /// The number of remaining instances.
         instances: u32,
     },
 
-    /// A service to forget has no instance now, but has changed since the request started.
+    /// The service can't be forgotten because it changed after the request started.
     #[error(
-        "service {0} was in use after this request started. Repeat it if you still want to forget the service"
+        "service {0} was in use after this request started; retry if you still want to forget it"
     )]
     ConcurrentUse(ServiceName),
 
-    /// The service belongs to other namespaces, or existed before.
+    /// The instance's namespace isn't on the service's allowlist.
     #[error(
-        "service {service} does not accept instances of {from}. They would get a share of all its calls, \
-         so another environment needs its own registry"
+        "service {service} does not accept instances from {from}. They would share its traffic, \
+         so use a separate registry for each environment"
     )]
     NamespaceNotAllowed {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The namespace of the instance.
+        /// The instance's namespace.
         from: SourceNamespace,
     },
 
-    /// The instance id is in use by another owner. An id belongs either to one source or to
-    /// instances that register themselves.
+    /// The instance ID has a different owner. Sources can't take over IDs from each other or from
+    /// self-registered instances, and vice versa.
     #[error(
-        "instance {instance} of service {service} was registered in another way, or by another source: use another id"
+        "instance ID {instance} is already used in {service} by another source or registration \
+         method; use a different ID"
     )]
     IdTaken {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The instance.
+        /// The instance ID.
         instance: InstanceId,
     },
 
-    /// The leader that accepted the stream of a source was replaced.
-    #[error("another replica has become leader: send the instances to it")]
+    /// Leadership changed after the source's stream was accepted.
+    #[error("the leader has changed; resend the instances to the new leader")]
     LeaderChanged,
 
     /// Operators cannot revoke their own identity.
-    #[error("{0} is your own identity: another operator must revoke it")]
+    #[error("cannot revoke your own identity ({0}); ask another operator to revoke it")]
     OwnIdentity(Identity),
 
-    /// The client that requests the change has a revoked identity.
+    /// The client's identity has been revoked.
     #[error("{0} is revoked")]
     Revoked(Identity),
 
-    /// Some replicas run a release that does not know the command.
+    /// The command requires a newer cluster version.
     #[error(
-        "this needs cluster version {needed}, and the cluster has version {current}: run the same \
-         release on all replicas, then finalize the upgrade"
+        "this command requires cluster version {needed}, but the cluster is at version \
+         {current}; upgrade all replicas, then finalize the upgrade"
     )]
     ClusterVersion {
-        /// The lowest version in which the command may be used.
+        /// The minimum version that supports the command.
         needed: u32,
-        /// The version of the cluster.
+        /// The current cluster version.
         current: u32,
     },
 
-    /// The request was refused before, and is still refused.
+    /// An earlier attempt was rejected, so this retry gets the same response.
     #[error("{}", .0.reason)]
     Replayed(StoredRejection),
 }
 
-/// What a client can do about a rejection.
+/// Classifies rejections by how the client should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectionKind {
-    /// Change the state first, or override the guard.
+    /// A precondition failed. Resolve it or override the guard.
     Rejected,
-    /// Correct the request.
+    /// The request is malformed.
     Invalid,
-    /// Ask for something that exists.
+    /// The request refers to something that doesn't exist.
     NotFound,
-    /// Delete something first.
+    /// A limit was reached. Delete something before retrying.
     Full,
-    /// Read the state again: another request came first.
+    /// The request lost a race. Reread the state before retrying.
     Outdated,
-    /// Wait: the same request can succeed later.
+    /// The same request may succeed later.
     NotReady,
 }
 
-/// A rejection as the registry remembers it for repeated requests.
+/// A rejection saved so that it can be replayed to retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredRejection {
-    /// What the client can do.
+    /// The rejection's category.
     pub kind: RejectionKind,
-    /// The text of the rejection.
+    /// The error message.
     pub reason: String,
     /// See [`Rejection::overrides`].
     pub overrides: Vec<String>,
@@ -360,7 +362,7 @@ pub struct StoredRejection {
 }
 
 impl Rejection {
-    /// The fields of the request that overrule this rejection. One of them is enough.
+    /// Returns the request fields that can override this rejection. Any one of them is sufficient.
     pub fn overrides(&self) -> Vec<&str> {
         match self {
             Self::TooFewReady(_) => vec!["min_ready", "force"],
@@ -390,7 +392,7 @@ impl Rejection {
         }
     }
 
-    /// What a client can do about this rejection.
+    /// Returns the rejection's category.
     pub fn kind(&self) -> RejectionKind {
         match self {
             Self::Invalid(_) => RejectionKind::Invalid,
@@ -446,83 +448,83 @@ impl From<&Rejection> for StoredRejection {
     }
 }
 
-/// Why a rollback restores no route.
+/// The reason a rollback can't proceed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RollbackBlocked {
-    /// No canary, shift or switch is known that moved traffic to another group.
-    #[error("the registry knows no earlier route of service {0}")]
+    /// There is no record of a traffic change to undo.
+    #[error("{0} has no earlier route to roll back to")]
     FirstRoute(ServiceName),
-    /// No canary, shift or switch is known that gave the group its traffic.
-    #[error("the registry knows no route of service {service} without group {group}")]
+    /// There is no record of a route from before the group received traffic.
+    #[error("{service} has no earlier route without group {group}")]
     FirstGroup {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group to take back.
+        /// The group being rolled back.
         group: GroupName,
     },
-    /// The last raise may have replaced a bad release with an older one.
+    /// Traffic was last moved back to an older release, possibly to escape a bad one.
     #[error(
-        "{change} gave calls of service {service} back to {}: to undo it may bring a bad release \
-         back",
+        "{change} moved {service} traffic back to {}, so undoing it could restore a bad release",
         list(.groups)
     )]
     Returned {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The groups that got traffic again.
+        /// The groups that traffic was moved back to.
         groups: Vec<GroupName>,
         /// A description of the change.
         change: String,
     },
-    /// A rule gave calls to a dark group after the last raise. Either release may be meant.
+    /// A rule was added for a dark group after the last deploy, so the operator could mean either
+    /// release.
     #[error(
-        "a rule sends calls of service {service} to {group}, which has no weight: it is not clear \
-         which group to take back"
+        "cannot tell which group to roll back: a rule also routes {service} traffic to {group}, \
+         which has no weight"
     )]
     NewerRule {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group of the rule.
+        /// The group that the rule targets.
         group: GroupName,
     },
-    /// All groups of the earlier route are gone or rolled back, and no standby group runs.
+    /// Every group in the earlier route is gone or rolled back, and no standby group is running.
     #[error(
-        "the earlier route of service {service} used {}, which was rolled back or torn down since",
+        "the earlier route for {service} used {}, which has since been rolled back or torn down",
         list(.groups)
     )]
     GroupsGone {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The groups.
+        /// The groups in the earlier route.
         groups: Vec<GroupName>,
     },
-    /// Only a newer release is left to take the calls. It may be the bad one.
+    /// The traffic could only go to a newer release, which may be the faulty one.
     #[error(
-        "{group} is a newer release of service {service}, and this would give it {}% of the calls",
+        "this rollback would send {}% of {service} traffic to {group}, which is a newer release",
         percent(*.weight)
     )]
     NewerRelease {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The newer release.
         group: GroupName,
-        /// The weight that the newer release would get, in parts per 10,000.
+        /// The weight that the newer release would receive, in basis points.
         weight: u32,
     },
     /// The earlier route has no ready instance.
     #[error(
-        "the calls of service {service} would go to {}, where no instance is ready: start instances",
+        "cannot roll {service} back to {} until an instance there is ready",
         list(.groups)
     )]
     NoneReady {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The groups.
+        /// The groups in the earlier route.
         groups: Vec<GroupName>,
     },
 }
 
-/// Something that a command needs and that does not exist.
+/// A resource that a command refers to but that doesn't exist.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Missing {
     /// No such service.
@@ -530,50 +532,51 @@ pub enum Missing {
     Service(ServiceName),
     /// The service has instances, but no route yet.
     #[error(
-        "service {0} has no route yet, because none of its instances was ready. Look at the logs of its instances"
+        "service {0} has no route yet because none of its instances has become ready; check \
+         their logs"
     )]
     Route(ServiceName),
     /// No such source.
-    #[error("source {0} is not known")]
+    #[error("unknown source {0}")]
     Source(SourceName),
     /// No such group.
-    #[error("service {service} has no group {group}; it has {}", list(.known))]
+    #[error("service {service} has no group {group} (known groups: {})", list(.known))]
     Group {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
-        /// Some of the service's groups.
+        /// The service's existing groups, possibly truncated.
         known: Vec<GroupName>,
     },
     /// No such instance.
     #[error("service {service} has no instance {instance}")]
     Instance {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The instance.
+        /// The instance ID.
         instance: InstanceId,
     },
     /// The lease has ended.
-    #[error("lease {lease} of instance {instance} of service {service} has ended: register again")]
+    #[error("lease {lease} for {service} instance {instance} is no longer valid; register again")]
     Lease {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The instance.
+        /// The instance ID.
         instance: InstanceId,
-        /// The lease.
+        /// The affected lease.
         lease: Revision,
     },
 }
 
-/// What happened to a group of an earlier route.
+/// Why a group in an earlier route is no longer available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GoneReason {
     /// The group is being torn down.
     Retiring,
-    /// The group was torn down, or removed because there were too many groups.
+    /// The group was torn down, or evicted to stay within the group limit.
     Forgotten,
-    /// The group was removed. Another group with the same name exists since this revision.
+    /// The group was removed, and a new group reused its name at this revision.
     Replaced(Revision),
 }
 
@@ -584,13 +587,13 @@ impl fmt::Display for GoneReason {
             GoneReason::Forgotten => f.write_str("was torn down"),
             GoneReason::Replaced(revision) => write!(
                 f,
-                "was torn down (a new group got its name at revision {revision})"
+                "was torn down (a new group reused its name at revision {revision})"
             ),
         }
     }
 }
 
-/// Formats basis points as percent, for example "12.5" or "100".
+/// Formats basis points as a percentage without the `%` sign, such as "12.5" or "100".
 pub fn percent(basis_points: u32) -> String {
     let whole = basis_points / 100;
     let rest = basis_points % 100;
@@ -608,7 +611,7 @@ fn list(groups: &[GroupName]) -> String {
 
 fn describe_span(oldest: Option<Revision>, newest: Option<Revision>) -> String {
     match (oldest, newest) {
-        (Some(oldest), Some(newest)) => format!("changes from {oldest} to {newest}"),
+        (Some(oldest), Some(newest)) => format!("revisions {oldest} to {newest}"),
         _ => "no changes".to_owned(),
     }
 }

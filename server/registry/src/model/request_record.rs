@@ -1,4 +1,4 @@
-//! An operator's request that a service remembers, with its answer.
+//! Records of handled operator requests, used to detect retries and conflicts.
 
 use crate::model::command::{Adjustment, Share, Target, Undo};
 use crate::model::instance::Capacity;
@@ -13,8 +13,10 @@ use crate::model::rule::Rules;
 use crate::model::text::{Author, RequestId};
 use std::fmt;
 
-/// The content of a request for one service. It is the same in all attempts of a request. The
-/// expected revision, guards, author and reason may differ.
+/// What a request does to one service.
+///
+/// Retries must have the same operation, but may differ in expected revision, guard overrides,
+/// author and reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Shift(Target, Option<RoutePolicy>, Option<Rules>),
@@ -26,24 +28,24 @@ pub(crate) enum Operation {
     UpdateRollout(Action),
 }
 
-/// An answered request. Each service that the request names stores a copy.
+/// A handled request and its result. Each service in the request stores a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestRecord {
-    /// The revision at which the request was answered.
+    /// The revision at which the request was handled.
     pub(crate) revision: Revision,
     pub(crate) request_id: RequestId,
     pub(crate) author: Author,
     pub(crate) operation: Operation,
     /// The number of services in the request.
     pub(crate) services: u32,
-    /// The warnings in the answer.
+    /// The warnings included in the response.
     pub(crate) warnings: Vec<Notice>,
-    /// The refusal, if the request was refused.
+    /// Set if the request was rejected.
     pub(crate) rejection: Option<StoredRejection>,
 }
 
 impl Operation {
-    /// The instance that the request is about; `None` if it is about the route.
+    /// Returns the targeted instance, or `None` if the operation targets the route.
     pub(crate) fn instance(&self) -> Option<&InstanceId> {
         match self {
             Self::Adjust(instance, _) => Some(instance),
@@ -56,7 +58,7 @@ impl Operation {
         }
     }
 
-    /// Whether a second request with the same content changes nothing more.
+    /// Returns whether applying the operation twice has the same effect as applying it once.
     pub(crate) fn is_idempotent(&self) -> bool {
         !matches!(
             self,
@@ -64,8 +66,10 @@ impl Operation {
         )
     }
 
-    /// Whether this request is carried out although `newer` was answered after this request
-    /// started. A rollback must not fail because a job has just resumed the rollout or added a
+    /// Returns whether this operation should proceed even though `newer` was applied while it was
+    /// in flight.
+    ///
+    /// A rollback must not fail just because a job concurrently resumed the rollout or added a
     /// rule.
     pub(crate) fn takes_precedence_over(&self, newer: &Self) -> bool {
         let is_rollback = matches!(
@@ -91,7 +95,7 @@ impl fmt::Display for RequestRecord {
             revision,
             ..
         } = self;
-        write!(f, "{author} asked for {operation} at revision {revision}")
+        write!(f, "{author} requested {operation} at revision {revision}")
     }
 }
 
@@ -106,8 +110,8 @@ impl fmt::Display for Operation {
                     write!(f, "a canary of {group} at {}%", percent(share.get()))
                 }
             },
-            Self::Shift(Target::Keep, _, Some(_)) => f.write_str("other rules"),
-            Self::Shift(Target::Keep, _, None) => f.write_str("another policy"),
+            Self::Shift(Target::Keep, _, Some(_)) => f.write_str("a rule change"),
+            Self::Shift(Target::Keep, _, None) => f.write_str("a policy change"),
             Self::Rollback(Undo::Group(None)) => f.write_str("a rollback"),
             Self::Rollback(Undo::Group(Some(group))) => write!(f, "a rollback of {group}"),
             Self::Rollback(Undo::LastChange) => f.write_str("a rollback of the last change"),
@@ -124,7 +128,7 @@ impl fmt::Display for Operation {
             Self::Adjust(id, Adjustment::Undrain) => write!(f, "an undrain of instance {id}"),
             Self::Adjust(id, Adjustment::Capacity(capacity)) => match capacity.map(Capacity::get) {
                 Some(capacity) => write!(f, "capacity {capacity} for instance {id}"),
-                None => write!(f, "the original capacity of instance {id}"),
+                None => write!(f, "a capacity reset for instance {id}"),
             },
         }
     }

@@ -1,5 +1,4 @@
-//! Positions in the replicated log. Every change in the registry is identified
-//! by its position.
+//! Log positions and revisions, which identify every change to the registry.
 
 use std::fmt;
 
@@ -13,14 +12,15 @@ pub struct Position {
 }
 
 impl Position {
-    /// The revision of a change made by the entry at this position.
+    /// Returns the revision assigned to changes made by this entry.
     pub fn revision(self) -> Revision {
         Revision(self.index)
     }
 }
 
-/// The log index at which a change took effect: one global number that only
-/// grows. 0 is before every change.
+/// The log index at which a change took effect.
+///
+/// Revisions increase monotonically across the whole registry, and 0 precedes every change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
 

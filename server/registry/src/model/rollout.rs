@@ -1,7 +1,8 @@
-//! A rollout: it moves the calls of services to new groups in steps.
+//! Replicated state for rollouts, which shift traffic to new groups in steps.
 //!
-//! A *bake* is a rollout that starts at its last step, which is the share that the release already
-//! has. It can step back, return and roll back like any other, but ends when that step passes.
+//! A *bake* is a rollout whose last step is the share that the release already has. It starts at
+//! that step and ends when the step passes. In between, it can step back, return and roll back like
+//! any other rollout.
 
 mod notification;
 mod plan;
@@ -21,101 +22,99 @@ pub use notification::{Notification, NotificationKind};
 pub use plan::{IfHeld, IfNoData, Plan};
 pub use restart::{Exit, Restart};
 
-/// The highest share that a rollout gives a canary without reported calls, or while its control
-/// cannot take all calls back. In parts per 10,000.
+/// Maximum canary share, in basis points, while there are no load reports or the control is too
+/// small to absorb a rollback.
 pub const SAFE_SHARE_MAX: u32 = 2_500;
 
 /// The replicated state of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
-    /// The revision at which the rollout started. It identifies the rollout.
+    /// The revision at which the rollout started, which serves as its ID.
     pub id: Revision,
-    /// The revision of the rollout's last change. A move of the leader must name this revision, so
-    /// that a move that was decided before a change is refused.
+    /// The revision of the rollout's last change. Moves must match it, which keeps the leader from
+    /// acting on stale state.
     pub revision: Revision,
-    /// The canaries: one for each service, sorted by service.
+    /// One canary per service, sorted by service name.
     pub canaries: Vec<Canary>,
-    /// The steps and options.
+    /// The rollout's steps and analysis settings.
     pub plan: Plan,
     /// The client that started the rollout.
     pub author: Author,
-    /// The reason for the start.
+    /// The reason given for starting the rollout.
     pub reason: Reason,
-    /// The time of the start.
+    /// When the rollout started.
     pub started_at: Timestamp,
-    /// The time of the last change of `state` or `step`.
+    /// When `state` or `step` last changed.
     pub changed_at: Timestamp,
-    /// The state.
+    /// The current state.
     pub state: State,
     /// Why the rollout is in its current state.
     pub finding: Finding,
-    /// The current step, as an index into the steps of the plan. `None` before the first step. If
-    /// the rollout was done and was then undone, this is the number of steps.
+    /// Index of the current step in the plan, or `None` before the first step. Equals the number of
+    /// steps if the rollout completed and was later undone.
     pub step: Option<u32>,
-    /// The cause of the last planned pause that was ended in this step.
+    /// The planned pause that the rollout last resumed from during this step.
     pub resumed_from: Cause,
-    /// The revision at which the rollout last changed weights. 0 if it has changed none.
+    /// The revision at which the rollout last changed the weights, or 0 if it never has.
     pub route_revision: Revision,
-    /// Whether the rollout is done, and its controls are still to be torn down.
+    /// Whether the rollout has completed and is waiting to tear down its controls.
     pub awaits_teardown: bool,
-    /// Whether the rollout is done, and still steps back if a service gets worse.
+    /// Whether the rollout has completed but will still step back if a service degrades.
     pub can_step_back: bool,
-    /// The position from which the rollout has stepped back. It is cleared when the share of the
-    /// canaries rises again.
+    /// The position that the rollout stepped back from. Cleared when the canary share rises again.
     pub stepped_back_from: Option<u32>,
-    /// Whether the canaries have had all calls at some time.
+    /// Whether the canaries have ever received 100% of traffic.
     pub has_shipped: bool,
-    /// Whether an operator has promoted the rollout although it had stopped for a worse service.
-    /// The rollout then no longer steps back for that cause.
+    /// Whether an operator promoted the rollout despite a [`Cause::ServiceWorse`] finding. If so,
+    /// that cause no longer triggers a step back.
     pub is_service_hold_overridden: bool,
-    /// Whether an operator has promoted the rollout although it had stopped for a suspected canary.
-    /// The rollout then no longer steps back for that cause.
+    /// Whether an operator promoted the rollout despite a [`Cause::CanarySuspected`] finding. If
+    /// so, that cause no longer triggers a step back.
     pub is_suspicion_overridden: bool,
-    /// The start of the current step.
+    /// When the current step started.
     pub step_started_at: Timestamp,
-    /// The end of the output of a deploy job's last check.
+    /// The tail of the output from the deploy job's last check.
     pub check_output: String,
-    /// The newest changes of the rollout that no webhook has received, oldest first.
+    /// Undelivered webhook notifications, oldest first.
     pub notifications: Vec<Notification>,
-    /// The state of the leader's analysis at its last move, opaque to the state machine. A bake
-    /// starts with the checkpoint of the previous bake or rollout in the same deploy.
+    /// The leader's analysis state as of its last move, opaque to the state machine. A bake
+    /// inherits the checkpoint of the previous bake or rollout in the same deploy.
     pub checkpoint: Bytes,
 }
 
-/// The new group of one service in a rollout.
+/// The group being rolled out in one service, along with its controls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Canary {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
     /// The new group.
     pub group: GroupName,
-    /// The other groups that had weight at the start.
+    /// The groups that the canary is compared with and rolls back to.
     pub controls: Vec<GroupName>,
-    /// The ready capacity of the controls before the first step.
+    /// The controls' ready capacity before the first step.
     pub control_capacity: u64,
-    /// The end of the baseline. Earlier calls belong to the
-    /// baseline.
+    /// Requests before this time count toward the baseline.
     pub baseline_until: Timestamp,
-    /// The newest restarts in the canary and its controls, oldest first.
+    /// Recent restarts of canary and control instances, oldest first.
     pub restarts: Vec<Restart>,
 }
 
-/// The state of a rollout. In `Completed` and the states below it, the rollout has ended.
+/// A rollout's state. The first four are *live*; the rest mean that the rollout has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The rollout waits for enough ready instances for the first step.
+    /// Waiting for enough ready instances to take the first step.
     Starting,
-    /// The leader makes the next step when this one has passed.
+    /// Advancing automatically as each step passes.
     Progressing,
-    /// The rollout waits for an operator. A canary that is worse is still rolled back.
+    /// Waiting to be resumed. A failing canary is still rolled back.
     Paused,
-    /// The step has not passed in time. A canary that is worse is still rolled back.
+    /// The current step didn't pass in time. A failing canary is still rolled back.
     Held,
-    /// The canaries got all calls.
+    /// The canaries reached 100% of traffic.
     Completed,
-    /// The canaries lost all calls.
+    /// All traffic was shifted away from the canaries.
     RolledBack,
-    /// The weights were changed in another way.
+    /// Another command changed the weights or replaced the rollout.
     TakenOver,
     /// A bake passed at its starting share.
     Passed,
@@ -123,92 +122,92 @@ pub enum State {
     NotAnalyzed,
 }
 
-/// Why a rollout has its state, or what a step waits for.
+/// Why a rollout is in its current state, or what its step is waiting for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cause {
-    /// Nothing to explain.
+    /// No particular cause.
     #[default]
     None,
-    /// A request of an operator.
+    /// An operator intervened.
     Operator,
-    /// The step has passed, and waits for the check of a deploy job.
+    /// The step passed and is waiting for a deploy job's check.
     Check,
-    /// The step has passed, and the plan pauses there.
+    /// The step passed, and the plan calls for a pause after it.
     PauseAt,
-    /// A signal is worse or inconclusive.
+    /// A canary analysis signal is failing or inconclusive.
     Analysis,
-    /// A canary has too little ready capacity for the next step.
+    /// A canary doesn't have enough ready capacity for the next step.
     CanaryTooSmall,
-    /// A control has too little ready capacity to take all calls back.
+    /// A control doesn't have enough ready capacity to absorb a rollback.
     ControlTooSmall,
     /// A canary has had no ready instance for a minute, or was torn down.
     CanaryGone,
     /// The registry was restored from a snapshot.
     Restored,
-    /// A control is worse than its canary.
+    /// A control is performing worse than its canary.
     ControlWorse,
-    /// A whole service is worse than its baseline, or was so a short time ago.
+    /// The service as a whole is, or recently was, performing worse than its baseline.
     ServiceWorse,
-    /// A canary cannot be observed, serves too few calls, or has an instance that keeps failing.
+    /// A canary can't be observed, serves too few requests, or has an instance that keeps failing.
     CanarySuspected,
 }
 
 /// A cause with its explanation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Finding {
-    /// The cause, for programs.
+    /// The machine-readable cause.
     pub cause: Cause,
-    /// Sentences for operators, without a final period.
+    /// A human-readable explanation, without a final period.
     pub message: String,
 }
 
-/// What an operator can do with a rollout.
+/// An operator action on a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Stay at the step.
+    /// Pause at the current step.
     Pause,
-    /// End a pause.
+    /// Resume a paused rollout.
     Resume,
-    /// Make the next step now.
+    /// Advance to the next step immediately.
     Promote,
-    /// Give the canaries all calls now.
+    /// Send all traffic to the canaries immediately.
     PromoteAll,
     /// Roll the canaries back.
     Abort,
 }
 
-/// What the leader can do with a rollout. Each move stores a checkpoint.
+/// A rollout transition made by the leader. Every move also saves an analysis checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Move {
-    /// Keep the state.
+    /// Only save the checkpoint.
     Stay,
     /// Hold the rollout, or update the cause of the hold.
     Hold,
-    /// End the hold.
+    /// Release the hold.
     Continue,
     /// Pause the rollout as planned.
     Pause,
-    /// Make the next step. After the last step, the rollout is done or the bake has passed.
+    /// Advance to the next step. After the last step, a rollout completes and a bake passes.
     Advance,
     /// Roll the canaries back.
     RollBack,
-    /// Record that the controls are torn down.
+    /// Mark the controls' scheduled teardown as finished.
     EndTeardown,
-    /// Go to the step of [`Rollout::step_back_target`].
+    /// Step back to [`Rollout::step_back_target`].
     StepBack,
-    /// Step back to the first step, however little capacity the controls have. That shows whether
-    /// they can take the calls of a rollback.
+    /// Step back to the first step regardless of capacity, to test whether the controls can absorb
+    /// a full rollback.
     TryRollBack,
-    /// Undo a step back. The step from which it was made begins again.
+    /// Undo a step back, restarting the step that the rollout left.
     Return,
-    /// Keep the state, and notify people that a control or a canary is worse.
+    /// Send a notification that a control or canary has degraded, without changing state.
     Warn,
-    /// Record that a rollout that is done no longer steps back.
+    /// Stop analyzing a completed rollout, so that it can no longer step back.
     Finalize,
 }
 
 impl Rollout {
-    /// Whether the rollout has not ended.
+    /// Returns whether the rollout is still in progress.
     pub fn is_live(&self) -> bool {
         matches!(
             self.state,
@@ -216,23 +215,24 @@ impl Rollout {
         )
     }
 
-    /// Whether this is a bake. See [`Plan::is_bake`].
+    /// Returns whether this is a bake. See [`Plan::is_bake`].
     pub fn is_bake(&self) -> bool {
         self.plan.is_bake
     }
 
-    /// Whether the leader has work to do for the rollout: an analysis or a teardown.
+    /// Returns whether the leader still has to analyze the rollout or tear down its controls.
     pub fn is_open(&self) -> bool {
         self.is_under_analysis() || self.awaits_teardown
     }
 
-    /// Whether the leader still analyses the rollout, which is live, or is done and can step back.
+    /// Returns whether the rollout is live, or has completed but can still step back.
     pub fn is_under_analysis(&self) -> bool {
         self.is_live() || self.can_step_back
     }
 
-    /// The index of the current step, or the number of steps while the rollout is done. `None`
-    /// before the first step.
+    /// Returns the current step index, or `None` before the first step.
+    ///
+    /// A completed rollout is positioned one past its last step.
     pub fn position(&self) -> Option<u32> {
         match self.state {
             State::Completed => Some(self.plan.steps.len() as u32),
@@ -240,28 +240,29 @@ impl Rollout {
         }
     }
 
-    /// The canary of a service.
+    /// Returns the canary for `service`.
     pub fn canary(&self, service: &ServiceName) -> Option<&Canary> {
         self.canaries
             .iter()
             .find(|canary| canary.service == *service)
     }
 
-    /// The share of the current step, in parts per 10,000. 0 before the first step.
+    /// Returns the current step's share in basis points, or 0 before the first step.
     pub fn share(&self) -> u32 {
         self.step.map_or(0, |step| self.plan.share(step))
     }
 
-    /// The index of the next step. After the last step, it is the number of steps.
+    /// Returns the index of the next step, which may be one past the end of the plan.
     pub fn next_step(&self) -> u32 {
         self.step.map_or(0, |step| step.saturating_add(1))
     }
 
-    /// The step to which a step back leads. `None` if there is no such step.
+    /// Returns the step to step back to, or `None` if the rollout can't go any lower.
     ///
-    /// From 100% it goes down only one step, because the old release may no longer work. From
-    /// above the bake step it goes to that step, where both releases have the same load. From
-    /// there it goes to the first step, unless the release has shipped.
+    /// - From 100%, it drops by only one step, because the old release may no longer work.
+    /// - From above the bake step, it drops to the bake step, where both releases are equally
+    ///   loaded.
+    /// - From any other step, it drops to the first step, unless the release has already shipped.
     pub fn step_back_target(&self) -> Option<u32> {
         let position = self.position()?;
         let target = if self.has_all_traffic() {
@@ -274,28 +275,28 @@ impl Rollout {
         (target < position).then_some(target)
     }
 
-    /// Whether the current position routes all traffic to the canaries.
+    /// Returns whether the current position routes all traffic to the canaries.
     pub fn has_all_traffic(&self) -> bool {
         self.position()
             .is_some_and(|position| self.plan.share(position) == WHOLE)
     }
 
-    /// Whether the plan has no step after the current one.
+    /// Returns whether there are no more steps in the plan.
     pub fn is_at_last_step(&self) -> bool {
         self.next_step() as usize >= self.plan.steps.len()
     }
 
-    /// Whether this is a bake at its starting share, the only step at which it can pass.
+    /// Returns whether this is a bake at its starting share, the only step at which it can pass.
     pub fn is_at_starting_share(&self) -> bool {
         self.is_bake() && self.is_at_last_step()
     }
 
-    /// "bake" or "rollout", for messages.
+    /// Returns "bake" or "rollout", for use in messages.
     pub fn noun(&self) -> &'static str {
         if self.is_bake() { "bake" } else { "rollout" }
     }
 
-    /// The state in which the leader makes steps.
+    /// Returns the state to enter when a pause or hold ends.
     pub(crate) fn running_state(&self) -> State {
         match self.step {
             Some(_) => State::Progressing,
@@ -305,7 +306,7 @@ impl Rollout {
 }
 
 impl Canary {
-    /// The names of the controls, separated by "+".
+    /// Returns the control names, joined with `+`.
     pub fn control_names(&self) -> String {
         let names: Vec<&str> = self.controls.iter().map(GroupName::as_str).collect();
         names.join("+")
@@ -336,7 +337,7 @@ impl fmt::Display for State {
     }
 }
 
-/// The words of the command line.
+/// Formats the action as its CLI subcommand.
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -1,5 +1,4 @@
-//! Routes: the weights of a service's groups, their validation and their
-//! arithmetic.
+//! Routes, and the validation and arithmetic for their weights.
 
 use std::ops::Range;
 
@@ -10,46 +9,48 @@ use crate::model::rejection::percent;
 use crate::model::rule::Rules;
 use crate::model::validation_error::Invalid;
 
-/// All of the traffic. Weights are in parts per 10,000.
+/// 100% of traffic, in basis points.
 pub const WHOLE: u32 = 10_000;
 
-/// A share of the traffic in parts per 10,000: 1 to [`WHOLE`].
+/// A nonzero share of traffic in hundredths of a percent, up to [`WHOLE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BasisPoints(u16);
 
 impl BasisPoints {
-    /// Checks the range.
+    /// Creates a share.
     ///
     /// # Errors
-    /// Outside of 1 to 10,000.
+    ///
+    /// Fails unless `basis_points` is between 1 and 10,000.
     pub fn new(basis_points: u32) -> Result<Self, Invalid> {
         match u16::try_from(basis_points) {
             Ok(short) if (1..=WHOLE).contains(&basis_points) => Ok(Self(short)),
             _ => Err(Invalid::new(
                 "basis_points",
                 basis_points,
-                "must be 1 to 10,000",
+                "must be between 1 and 10,000",
             )),
         }
     }
 
-    /// The share as a number.
+    /// Returns the share as an integer.
     pub fn get(self) -> u32 {
         u32::from(self.0)
     }
 }
 
-/// The shares of groups, sorted by name. They sum to [`WHOLE`]. A group that is
-/// not listed has no weight.
+/// Each group's share of traffic, sorted by group name.
+///
+/// The shares always sum to [`WHOLE`]. Groups with no weight are omitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Weights(Vec<(GroupName, BasisPoints)>);
 
 impl Weights {
-    /// Sorts and checks the weights.
+    /// Validates and sorts `weights`.
     ///
     /// # Errors
-    /// No group or more than 100, a group named twice, a weight out of range,
-    /// or a sum other than 10,000.
+    ///
+    /// Fails unless there are 1 to 100 distinct groups with nonzero weights that sum to 10,000.
     pub fn new(weights: impl IntoIterator<Item = (GroupName, u32)>) -> Result<Self, Invalid> {
         let mut checked = Vec::new();
         for (group, weight) in weights {
@@ -60,12 +61,12 @@ impl Weights {
         let count = checked.len();
         if count == 0 || count > GROUPS_MAX {
             let value = format_args!("{count} groups");
-            return Err(Invalid::new("weights", value, "must name 1 to 100 groups"));
+            return Err(Invalid::new("weights", value, "must list 1 to 100 groups"));
         }
 
         checked.sort_by(|a, b| a.0.cmp(&b.0));
         if let Some(duplicate) = checked.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            let rule = "must name each group once";
+            let rule = "must not contain duplicate groups";
             return Err(Invalid::new("weights", &duplicate[0].0, rule));
         }
 
@@ -77,12 +78,12 @@ impl Weights {
         Ok(Self(checked))
     }
 
-    /// Gives all traffic to one group.
+    /// Creates weights that send all traffic to `group`.
     pub fn single(group: GroupName) -> Self {
         Self(vec![(group, BasisPoints(WHOLE as u16))])
     }
 
-    /// The group's share in parts per 10,000. 0 if the group is not listed.
+    /// Returns a group's share in basis points, or 0 if it isn't listed.
     pub fn get(&self, group: &GroupName) -> u32 {
         match self.0.binary_search_by(|(name, _)| name.cmp(group)) {
             Ok(at) => self.0[at].1.get(),
@@ -90,7 +91,7 @@ impl Weights {
         }
     }
 
-    /// The group that has all traffic, if there is one.
+    /// Returns the group that receives 100% of traffic, if any.
     pub fn only(&self) -> Option<&GroupName> {
         match self.0.as_slice() {
             [(group, _)] => Some(group),
@@ -98,11 +99,10 @@ impl Weights {
         }
     }
 
-    /// These weights with another share for one group. The other groups share
-    /// the rest in their current proportion. The shares are rounded to basis
-    /// points by the largest remainder; ties go to the first group by name. A
-    /// group whose share rounds to 0 loses its weight. `None` if there is a
-    /// rest and no other group to take it.
+    /// Returns a copy with `group` set to `share` and the other groups scaled proportionally.
+    ///
+    /// Rounding uses the largest remainder method, with ties broken by name. Groups that round to 0
+    /// are dropped. Returns `None` if `share` is below 100% and there are no other groups.
     #[must_use]
     pub fn with_share(&self, group: &GroupName, share: BasisPoints) -> Option<Self> {
         let rest = WHOLE - share.get();
@@ -116,15 +116,15 @@ impl Weights {
         Some(Self(weights))
     }
 
-    /// These weights without the groups for which `should_keep` is false. Their shares go to the other
-    /// groups in proportion. `None` if no group is left.
+    /// Returns the groups matching `should_keep`, scaled up to 100%, or `None` if none match.
     pub(crate) fn keep(&self, should_keep: impl Fn(&GroupName) -> bool) -> Option<Self> {
         let kept = self.scaled(should_keep, WHOLE);
         (!kept.is_empty()).then_some(Self(kept))
     }
 
-    /// These weights, but with the weight from `earlier` for each group that `is_fixed` selects.
-    /// The other groups share the rest in proportion. `None` if there is no other group.
+    /// Returns a copy in which groups matching `is_fixed` are pinned to their weights in `earlier`.
+    ///
+    /// The remaining groups are scaled proportionally. Returns `None` if there aren't any.
     pub(crate) fn with_fixed(
         &self,
         earlier: &Self,
@@ -142,8 +142,9 @@ impl Weights {
         Some(Self(weights))
     }
 
-    /// The groups in the order of `earlier`. Groups that are not in it come first, the one with
-    /// the least weight at the start.
+    /// Returns the bucket order for these weights, preserving the order in `earlier`.
+    ///
+    /// New groups come first, in order of increasing weight.
     pub(crate) fn bucket_order(&self, earlier: &[GroupName]) -> Vec<GroupName> {
         let position = |name: &GroupName| earlier.iter().position(|other| other == name);
         let mut groups: Vec<_> = self.iter().collect();
@@ -151,7 +152,7 @@ impl Weights {
         groups.into_iter().map(|(name, _)| name.clone()).collect()
     }
 
-    /// The weights of some groups, scaled so that they sum to `sum`.
+    /// Returns the groups matching `should_keep`, scaled so that their weights add up to `sum`.
     fn scaled(
         &self,
         should_keep: impl Fn(&GroupName) -> bool,
@@ -169,30 +170,28 @@ impl Weights {
             .collect()
     }
 
-    /// The groups with weight and their shares in parts per 10,000, sorted by
-    /// name.
+    /// Iterates over the weighted groups and their shares in basis points, sorted by name.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&GroupName, u32)> {
         self.0.iter().map(|(group, weight)| (group, weight.get()))
     }
 }
 
-/// The weights of a service's groups, the rules and the policy. Equal routes have equal
-/// bytes.
+/// A service's weights, rules and policy. Equal routes have identical encodings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The share of each group.
+    /// Each group's share of traffic.
     pub weights: Weights,
-    /// The policy.
+    /// The load balancing policy.
     pub policy: RoutePolicy,
-    /// The rules. They have priority over the weights.
+    /// The routing rules, which take precedence over the weights.
     pub rules: Rules,
-    /// The groups with weight, in the order in which they get the buckets of sticky calls. The
-    /// group whose weight last rose from 0 is first.
+    /// The order in which weighted groups are assigned sticky routing buckets. The group most
+    /// recently raised from 0 comes first.
     pub bucket_order: Vec<GroupName>,
 }
 
 impl Route {
-    /// A route that gives all calls to one group, without rules.
+    /// Creates a route with no rules that sends all traffic to `group`.
     pub fn single(group: GroupName, policy: RoutePolicy) -> Self {
         Self {
             bucket_order: vec![group.clone()],
@@ -202,7 +201,7 @@ impl Route {
         }
     }
 
-    /// Each group with weight and its buckets, from 0 to [`WHOLE`].
+    /// Returns each weighted group's bucket range. Together, the ranges cover `0..WHOLE`.
     pub fn buckets(&self) -> impl Iterator<Item = (&GroupName, Range<u32>)> {
         self.bucket_order.iter().scan(0, |end, group| {
             let start = *end;
@@ -211,13 +210,14 @@ impl Route {
         })
     }
 
-    /// The route after a change to these weights.
+    /// Returns a copy with new weights, preserving the order of existing groups' buckets.
     pub(crate) fn next(&self, weights: Weights) -> Self {
         self.with_weights(weights, &self.bucket_order)
     }
 
-    /// This route with weights that return from `earlier`. It has the bucket order of
-    /// `earlier`, so that keys select the same groups as then.
+    /// Returns a copy with weights restored from `earlier`.
+    ///
+    /// The bucket order is restored too, so that sticky keys map to the same groups as before.
     pub(crate) fn restored(&self, weights: Weights, earlier: &Self) -> Self {
         self.with_weights(weights, &earlier.bucket_order)
     }
@@ -231,7 +231,7 @@ impl Route {
         }
     }
 
-    /// This route without the rules to the groups for which `should_keep` is false.
+    /// Returns a copy with only the rules whose target group matches `should_keep`.
     pub(crate) fn keep_rules(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
         Self {
             rules: self.rules.keep(should_keep),
@@ -239,44 +239,42 @@ impl Route {
         }
     }
 
-    /// The groups with weight, and then the group of each rule.
+    /// Returns the weighted groups followed by the rule targets, possibly with duplicates.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupName> {
         let weighted = self.weights.iter().map(|(name, _)| name);
         weighted.chain(self.rules.groups())
     }
 
-    /// The groups that have weight here and none in `other`.
+    /// Returns the groups that have weight in this route but not in `other`.
     pub(crate) fn gained<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a GroupName> {
         let weighted = self.weights.iter().map(|(name, _)| name);
         weighted.filter(move |name| other.weights.get(name) == 0)
     }
 
-    /// Whether `bucket_order` has each group with weight once, and no other group.
+    /// Returns whether `bucket_order` is a permutation of the weighted groups.
     pub(crate) fn has_valid_bucket_order(&self) -> bool {
         self.weights.bucket_order(&self.bucket_order) == self.bucket_order
     }
 
-    /// Whether the weights, the rules and the policy are equal. The bucket order may differ.
+    /// Returns whether two routes are equal, ignoring bucket order.
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
         self.weights == other.weights && self.rules == other.rules && self.policy == other.policy
     }
 }
 
-/// A group's share of the traffic in proportion to its ready capacity. Rounded
-/// to the nearest basis point. It is at least one basis point, and at most 10 %,
-/// because a canary with as many instances as its control would get half of the calls.
+/// Returns a share proportional to a group's ready capacity, rounded to the nearest basis point.
+///
+/// The result is clamped between 0.01% and 10%. Without the cap, a canary as large as its control
+/// would start with half the traffic.
 pub(crate) fn even_share(ready_capacity: u64, others: u64) -> BasisPoints {
     let total = u128::from(ready_capacity) + u128::from(others);
-    // Half of the divisor is added before the division, which rounds to the nearest number. Both
-    // sides are doubled, so that this half is a whole number.
+    // Round to nearest by adding half the divisor. Doubling both operands keeps that half exact.
     let doubled = u128::from(ready_capacity) * u128::from(WHOLE) * 2;
     let nearest = (doubled + total).checked_div(2 * total).unwrap_or(0);
     BasisPoints(nearest.clamp(1, u128::from(WHOLE / 10)) as u16)
 }
 
-/// Scales weights so that they sum to `rest`. This is Hamilton's method: it
-/// rounds all weights down, and then adds one to those with the largest
-/// remainders.
+/// Scales `weights` to sum to `rest`, using the largest remainder (Hamilton) method.
 fn apportion(weights: &mut [(GroupName, u32)], rest: u32) {
     let sum: u64 = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
     if sum == 0 {
@@ -292,14 +290,14 @@ fn apportion(weights: &mut [(GroupName, u32)], rest: u32) {
         left -= *weight;
     }
 
-    // The sort is stable, so equal remainders keep the order of names.
+    // The sort is stable, so ties are broken by name.
     by_remainder.sort_by_key(|(remainder, _)| std::cmp::Reverse(*remainder));
     for (_, at) in by_remainder.into_iter().take(left as usize) {
         weights[at].1 += 1;
     }
 }
 
-/// Weights as operators write them: "v41 90%, v42 10%".
+/// Formats weights for display, as in "v41 90%, v42 10%".
 pub fn shares(weights: &Weights) -> String {
     let shares = weights
         .iter()

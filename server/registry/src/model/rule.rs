@@ -1,6 +1,7 @@
-//! Rules: conditions on a request that send it to one group, and their validation.
+//! Routing rules, which send matching requests to a specific group.
 //!
-//! A condition is valid only if the client crate, gRPC clients and Envoy can match it alike.
+//! Validation only accepts conditions that behave identically in the client crate, gRPC clients and
+//! Envoy.
 
 use std::fmt;
 use std::ops::Deref;
@@ -13,7 +14,8 @@ use crate::model::validation_error::Invalid;
 const NAME_BYTES_MAX: usize = 64;
 const VALUE_BYTES_MAX: usize = 256;
 
-/// Headers that some clients set or remove by themselves. A rule would not match alike in all.
+/// Headers that can't be matched consistently, because some clients set or strip them
+/// automatically.
 const RESERVED_HEADERS: [&str; 16] = [
     "connection",
     "content-length",
@@ -34,51 +36,53 @@ const RESERVED_HEADERS: [&str; 16] = [
 ];
 const RESERVED_PREFIXES: [&str; 2] = ["grpc-", "x-envoy-"];
 
-/// The valid rules of a route, in order. The first rule that matches a call decides.
+/// A route's validated rules. The first matching rule wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules(Arc<[Rule]>);
 
-/// Sends the calls that match a condition to one group, whatever its weight.
+/// Routes matching requests to a group, regardless of its weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// The condition that selects the calls to which the rule applies.
+    /// The condition that a request must match.
     pub condition: Condition,
-    /// The group that gets these calls.
+    /// The group that receives matching requests.
     pub group: GroupName,
-    /// Whether the calls follow the weights while the group has no ready instance. Otherwise they
-    /// fail.
+    /// Whether requests follow the weights, instead of failing, when the group has no ready
+    /// instances.
     pub fallback: bool,
 }
 
 /// A condition on a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// The header of this name matches. The values of a repeated header are joined with commas.
+    /// Matches the named header. Repeated values are joined with commas first.
     Header(String, ValueMatch),
-    /// Any cookie of this name matches.
+    /// Matches any cookie with this name.
     Cookie(String, ValueMatch),
-    /// The path starts with this text.
+    /// Matches paths with this prefix.
     PathPrefix(String),
 }
 
-/// A condition on the value of a header or a cookie. It is case-sensitive.
+/// A case-sensitive match on a header or cookie value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueMatch {
-    /// The value is this text.
+    /// Matches exactly this value.
     Exact(String),
-    /// The value starts with this text.
+    /// Matches values with this prefix.
     Prefix(String),
-    /// Any value.
+    /// Matches any value.
     Present,
 }
 
 // === impl Rules ===
 
 impl Rules {
-    /// Checks the rules.
+    /// Validates `rules`.
     ///
     /// # Errors
-    /// More than [`RULES_MAX`] rules, an invalid condition, or one condition in two rules.
+    ///
+    /// Fails if there are more than [`RULES_MAX`] rules, or if a condition is invalid or
+    /// duplicated.
     pub fn new(rules: Vec<Rule>) -> Result<Self, Invalid> {
         if rules.len() > RULES_MAX {
             let value = format_args!("{} rules", rules.len());
@@ -90,30 +94,30 @@ impl Rules {
             condition.check()?;
             let mut earlier = rules[..position].iter();
             if earlier.any(|rule| rule.condition == *condition) {
-                let rule = "must have each condition once";
+                let rule = "must not contain duplicate conditions";
                 return Err(Invalid::new("rules", condition, rule));
             }
         }
         Ok(Self(rules.into()))
     }
 
-    /// Whether a rule sends calls to this group.
+    /// Returns whether any rule targets `group`.
     pub fn targets(&self, group: &GroupName) -> bool {
         self.groups().any(|name| name == group)
     }
 
-    /// The group of each rule.
+    /// Returns each rule's target group.
     pub fn groups(&self) -> impl Iterator<Item = &GroupName> {
         self.iter().map(|rule| &rule.group)
     }
 
-    /// These rules without those to the groups for which `should_keep` is false.
+    /// Returns the rules whose target group matches `should_keep`.
     pub(crate) fn keep(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
         let kept = self.iter().filter(|rule| should_keep(&rule.group));
         Self(kept.cloned().collect())
     }
 
-    /// The rules that are not in `other`.
+    /// Returns the rules that aren't in `other`.
     pub(crate) fn except<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Rule> {
         self.iter().filter(|rule| !other.contains(rule))
     }
@@ -129,7 +133,7 @@ impl Deref for Rules {
 
 // === impl Rule ===
 
-/// Writes a text such as "header x-tester=alice to v42 with fallback".
+/// Formats the rule as, for example, "header x-tester=alice to v42 with fallback".
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fallback = if self.fallback { " with fallback" } else { "" };
@@ -208,28 +212,28 @@ fn check_header_name(name: &str) -> Result<(), Invalid> {
         || name.ends_with("-bin");
 
     let rule = if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        "must have a name in lower case"
+        "must have a lowercase name"
     } else if is_reserved {
-        "must be a header that all clients can match (docs/reference/rules.md lists the others)"
+        "must not be a reserved header (see docs/reference/rules.md)"
     } else {
         return Ok(());
     };
     Err(Invalid::new("rules.header", name, rule))
 }
 
-/// Checks a value or a path prefix. `forbidden` has the characters that it must not contain.
+/// Validates a value or path prefix, which must not contain any character in `forbidden`.
 fn check_text(field: &str, text: &str, forbidden: &str) -> Result<(), Invalid> {
     let is_printable = text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
 
     let rule = if !is_printable || !(1..=VALUE_BYTES_MAX).contains(&text.len()) {
         format!("must have a value of 1 to {VALUE_BYTES_MAX} printable ASCII characters")
     } else if let Some(found) = text.chars().find(|found| forbidden.contains(*found)) {
-        format!("must have a value without {found:?}")
+        format!("must not contain {found:?}")
     } else if text.trim() != text {
-        "must have a value without a space at either end".to_owned()
+        "must not have leading or trailing spaces".to_owned()
     } else if text.ends_with('*') {
-        // In the text of a rule, a final '*' marks a prefix.
-        "must have a value that does not end with '*'".to_owned()
+        // In rule syntax, a trailing `*` denotes a prefix match.
+        "must not end with '*'".to_owned()
     } else {
         return Ok(());
     };

@@ -1,4 +1,7 @@
-//! One service: its groups, instances, route and the history of its route.
+//! Per-service state: groups, instances, route and history.
+//!
+//! A service is created by its first registration, and becomes visible to callers once it has a
+//! route. Every group that the route refers to must exist, and must not be retiring or rolled back.
 
 mod replaced;
 pub(crate) mod rollback_point;
@@ -27,37 +30,37 @@ use crate::model::view::ServiceView;
 pub struct Service {
     pub(crate) name: ServiceName,
     pub(crate) revision: Revision,
-    /// The current route. `None` until an instance is READY, and while the last instances of a
-    /// service that has ended are leaving.
+    /// `None` until the first instance is READY, and again while a removed service's last instances
+    /// shut down.
     pub(crate) route: Option<Arc<Route>>,
     pub(crate) route_revision: Revision,
-    /// The newest known route of the lost cluster. Set only while the current
-    /// route was restored from a snapshot.
+    /// The latest route known from the previous cluster. Only set while the current route is one
+    /// restored from a snapshot.
     pub(crate) known_route: Option<Arc<KnownRoute>>,
-    /// Whether an operator asked for the route that the service had already. A reported route then
-    /// cannot replace it.
+    /// Whether an operator has confirmed the route by requesting it again. Reported routes can't
+    /// replace a confirmed one.
     pub(crate) is_confirmed: bool,
-    /// The ready capacity of the last single group, at the time when a second
-    /// group got weight.
+    /// While traffic is split, the ready capacity that served all of it just before the split.
     pub(crate) baseline: Option<u64>,
     pub(crate) groups: BTreeMap<GroupName, Group>,
-    /// The rollbacks of groups that were removed since, by group. A restarted instance can create
-    /// the group again.
+    /// Rollbacks of groups that have since been removed, kept in case a restarted instance
+    /// recreates the group.
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
-    /// The last [`GROUPS_MAX`] torn-down names that have had no weight since, oldest first.
+    /// Names of torn-down groups that haven't been redeployed, oldest first. Holds at most
+    /// [`GROUPS_MAX`].
     pub(crate) torn_down: VecDeque<GroupName>,
     pub(crate) instances: Instances,
-    /// The changes of the route that are kept, oldest first.
+    /// Recent route changes, oldest first.
     pub(crate) history: VecDeque<Arc<RouteChange>>,
-    /// The change that a rollback undoes if it names no group.
+    /// The change to undo when a rollback doesn't specify a group.
     pub(crate) last_raise: Option<LastRaise>,
-    /// Changes by operators that left the route as it was, oldest first.
+    /// Recent changes that didn't affect the route, such as drains, oldest first.
     pub(crate) other_changes: VecDeque<Arc<RouteChange>>,
-    /// The drains by operators, by instance id.
+    /// Active drains, which can outlive their instances.
     pub(crate) drains: BTreeMap<InstanceId, Drain>,
-    /// Answered requests of operators, oldest first.
+    /// Recently handled operator requests, oldest first.
     pub(crate) requests: VecDeque<Arc<RequestRecord>>,
-    /// The revision after which `requests` is complete. Earlier requests may have been dropped.
+    /// Requests at or before this revision may have been evicted from `requests`.
     pub(crate) requests_since: Revision,
     /// See [`ServiceView::address_reuse`].
     pub(crate) address_reuse: Revision,
@@ -65,49 +68,50 @@ pub struct Service {
     pub(crate) canary: Option<GroupName>,
 }
 
-/// A planned route that does not apply yet.
+/// A route that has been planned but not yet applied.
 #[derive(Debug)]
 pub(crate) struct NewRoute {
     pub(crate) route: Arc<Route>,
     pub(crate) kind: ChangeKind,
-    /// For a rollback: the change that first created this route, or its
-    /// weights.
+    /// For a rollback, the revision that originally created this route or its weights.
     pub(crate) restored: Option<Revision>,
 }
 
 impl Service {
-    /// The name callers use.
+    /// Returns the service name.
     pub fn name(&self) -> &ServiceName {
         &self.name
     }
 
-    /// The revision of the last change of the service.
+    /// Returns the revision at which the service last changed.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The current route. `None` until an instance is READY, and while the last instances of a
-    /// service that has ended are leaving.
+    /// Returns the current route.
+    ///
+    /// This is `None` until the first instance is READY, and again while a removed service's last
+    /// instances shut down.
     pub fn route(&self) -> Option<&Arc<Route>> {
         self.route.as_ref()
     }
 
-    /// The revision of the last change of the route.
+    /// Returns the revision at which the route last changed.
     pub fn route_revision(&self) -> Revision {
         self.route_revision
     }
 
-    /// All groups, by name.
+    /// Returns all groups, sorted by name.
     pub fn groups(&self) -> impl ExactSizeIterator<Item = &Group> {
         self.groups.values()
     }
 
-    /// The group with this name.
+    /// Looks up a group by name.
     pub fn group(&self, name: &GroupName) -> Option<&Group> {
         self.groups.get(name)
     }
 
-    /// The state of a group, if it exists.
+    /// Returns a group's state, or `None` if the group doesn't exist.
     pub fn group_state(&self, name: &GroupName) -> Option<GroupState> {
         let group = self.groups.get(name)?;
         if group.retiring {
@@ -116,8 +120,10 @@ impl Service {
         Some(self.state_for_callers(group))
     }
 
-    /// The state of a group in views. A group stays rolled back during its teardown, so that it
-    /// gets no fallback calls.
+    /// Returns the group state to publish in views.
+    ///
+    /// A rolled-back group keeps that state during its teardown, so that callers don't fall back to
+    /// it.
     pub(crate) fn state_for_callers(&self, group: &Group) -> GroupState {
         if group.name.is_remote() {
             GroupState::Remote
@@ -136,46 +142,46 @@ impl Service {
         }
     }
 
-    /// A group's share in parts per 10,000.
+    /// Returns a group's share in basis points.
     pub fn weight(&self, group: &GroupName) -> u32 {
         self.route
             .as_ref()
             .map_or(0, |route| route.weights.get(group))
     }
 
-    /// All instances, by id.
+    /// Returns all instances, sorted by ID.
     pub fn instances(&self) -> impl ExactSizeIterator<Item = &Arc<Instance>> {
         self.instances.iter()
     }
 
-    /// The instances that are not synced, by id.
+    /// Returns the self-registered instances, sorted by ID.
     pub fn leased_instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.instances()
             .filter(|instance| instance.origin().is_none())
     }
 
-    /// The instance with this id.
+    /// Looks up an instance by ID.
     pub fn instance(&self, id: &InstanceId) -> Option<&Arc<Instance>> {
         self.instances.get(id)
     }
 
-    /// Whether an instance is about to stop: it is draining, or its group is being torn down.
+    /// Returns whether an instance is draining or its group is being torn down.
     pub fn is_leaving(&self, instance: &Instance) -> bool {
         let group = self.groups.get(instance.group());
         instance.status() == Status::Draining || group.is_some_and(|group| group.retiring)
     }
 
-    /// The changes of the route that are kept, newest first.
+    /// Returns recent route changes, newest first.
     pub fn history(&self) -> impl ExactSizeIterator<Item = &Arc<RouteChange>> {
         self.history.iter().rev()
     }
 
-    /// Changes by operators that left the route as it was, newest first.
+    /// Returns recent changes that didn't affect the route, newest first.
     pub fn other_changes(&self) -> impl ExactSizeIterator<Item = &Arc<RouteChange>> {
         self.other_changes.iter().rev()
     }
 
-    /// The number of instances of each group by status.
+    /// Counts each group's instances by status.
     pub fn tally(&self) -> BTreeMap<GroupName, Tally> {
         let mut tallies: BTreeMap<GroupName, Tally> = self
             .groups
@@ -191,7 +197,7 @@ impl Service {
         tallies
     }
 
-    /// The view for callers. `None` if the service has no route.
+    /// Builds the view for callers, or returns `None` if the service has no route.
     pub fn view(&self) -> Option<ServiceView> {
         let route = Arc::clone(self.route.as_ref()?);
         Some(ServiceView {
@@ -227,7 +233,7 @@ impl Service {
         }
     }
 
-    /// Creates a service without groups and without a route.
+    /// Creates a service with no groups or route.
     pub(crate) fn new(name: ServiceName, at: Revision) -> Self {
         Self {
             name,
@@ -252,8 +258,7 @@ impl Service {
         }
     }
 
-    /// The group to remove if there is no room for another one: the oldest
-    /// group that has no weight, no rules and no instances.
+    /// Returns the oldest group with no weight, rules or instances, to evict at the group limit.
     pub(crate) fn evictable_group(&self) -> Option<&GroupName> {
         self.groups
             .values()
@@ -262,14 +267,13 @@ impl Service {
             .map(|group| &group.name)
     }
 
-    /// Whether a group has weight or a rule.
+    /// Returns whether a group has weight or is targeted by a rule.
     pub(crate) fn is_in_route(&self, group: &GroupName) -> bool {
         let mut named = self.route.iter().flat_map(|route| route.groups());
         named.any(|name| name == group)
     }
 
-    /// Adds an instance, and its group if that is new. The caller must check
-    /// the limits first.
+    /// Adds an instance, creating its group if necessary. Limits must be checked beforehand.
     pub(crate) fn insert(&mut self, instance: Arc<Instance>) {
         let group = self
             .groups
@@ -283,8 +287,7 @@ impl Service {
         self.instances.insert(instance);
     }
 
-    /// Removes an instance. Keeps its group, even if the group has no instances
-    /// left.
+    /// Removes an instance but keeps its group, even if the group is now empty.
     pub(crate) fn remove_instance(
         &mut self,
         id: &InstanceId,
@@ -300,8 +303,7 @@ impl Service {
         Some(instance)
     }
 
-    /// Removes a group without instances, if it is being torn down or no operator has decided about
-    /// it.
+    /// Removes an empty group if it's retiring or has no routing state worth keeping.
     pub(crate) fn remove_group_if_unused(&mut self, name: &GroupName) {
         let is_new = |group: &Group| {
             !group.had_weight && group.rolled_back_by.is_none() && !self.is_in_route(name)
@@ -312,8 +314,9 @@ impl Service {
         }
     }
 
-    /// Removes a group. Remembers whether it was torn down or rolled back, for the last
-    /// [`GROUPS_MAX`] groups of each kind.
+    /// Removes a group, leaving a tombstone if it was torn down or rolled back.
+    ///
+    /// Up to [`GROUPS_MAX`] tombstones of each kind are kept.
     pub(crate) fn remove_group(&mut self, name: &GroupName) {
         let Some(group) = self.groups.remove(name) else {
             return;
@@ -339,8 +342,9 @@ impl Service {
         removed.insert(name.clone(), rollback);
     }
 
-    /// Changes an instance. Earlier views keep the old version. Returns an
-    /// event if [`Self::is_leaving`] changed.
+    /// Modifies an instance without affecting existing views.
+    ///
+    /// Returns an event if [`Self::is_leaving`] changed.
     pub(crate) fn edit(
         &mut self,
         id: &InstanceId,
@@ -356,13 +360,13 @@ impl Service {
         (leaving != was_leaving).then_some(Event::LeaseLeaving { key, leaving })
     }
 
-    /// The event for a new view. `None` if the service has no route.
+    /// Returns the event that publishes a new view, or `None` if the service has no route.
     pub(crate) fn changed(&self) -> Option<Event> {
         let has_view = self.route.is_some();
         has_view.then(|| Event::ServiceChanged(self.name.clone()))
     }
 
-    /// Applies a planned route.
+    /// Applies a planned route and records it in the history.
     pub(crate) fn set_route(
         &mut self,
         at: Revision,
@@ -387,8 +391,8 @@ impl Service {
         self.record_raise(&entry);
         self.update_groups(&new.route);
 
-        // When the calls of a single group are first split, the capacity of that group is what the
-        // whole load needs. It stays the baseline until one group has all calls again.
+        // When traffic is first split, record the capacity that was serving all of it. That's our
+        // estimate of what the full load needs until a single group has 100% again.
         self.baseline = match (self.sole_active_group(), new.route.weights.only()) {
             (_, Some(_)) => None,
             (Some(alone), None) => Some(self.ready_capacity(alone)),
@@ -407,8 +411,9 @@ impl Service {
         entry
     }
 
-    /// Updates the groups for a new route. Weight ends the rollback of a group, and a rule
-    /// suspends it.
+    /// Updates group state for a new route.
+    ///
+    /// Giving a group weight clears its rollback, whereas a rule only suspends it.
     fn update_groups(&mut self, route: &Route) {
         self.torn_down.retain(|name| route.weights.get(name) == 0);
 
@@ -426,8 +431,9 @@ impl Service {
         }
     }
 
-    /// Records a change by an operator that leaves the route as it is. Returns the entry of the
-    /// history, if the service has a route.
+    /// Records a change that doesn't affect the route, and returns the history entry.
+    ///
+    /// Does nothing if the service has no route.
     pub(crate) fn record_change(
         &mut self,
         at: Revision,
@@ -459,7 +465,7 @@ impl Service {
         Some(entry)
     }
 
-    /// Removes the oldest changes and requests, so that at most `keep` of each are left.
+    /// Trims both histories and the request records to their newest `keep` entries.
     pub(crate) fn limit_history(&mut self, keep: usize) {
         for changes in [&mut self.history, &mut self.other_changes] {
             changes.drain(..changes.len().saturating_sub(keep));
@@ -471,7 +477,7 @@ impl Service {
         }
     }
 
-    /// Ends the service: it has no route any more.
+    /// Clears the route, which removes the service as far as callers are concerned.
     pub(crate) fn end(&mut self, at: Revision) {
         self.route = None;
         self.route_revision = at;
@@ -482,13 +488,13 @@ impl Service {
         self.last_raise = None;
     }
 
-    /// The revision of the change that first created the current route.
+    /// Returns the revision that originally created the current route.
     pub(crate) fn origin(&self) -> Option<Revision> {
         self.route.as_ref()?;
         self.history.back().map(|newest| newest.origin())
     }
 
-    /// The group that has all traffic, if there is one.
+    /// Returns the group that receives 100% of traffic, if any.
     fn sole_active_group(&self) -> Option<&GroupName> {
         self.route.as_ref()?.weights.only()
     }
@@ -503,7 +509,7 @@ impl Service {
         tally.ready_capacity
     }
 
-    /// The drains by operators, by instance id.
+    /// Returns the active drains, sorted by instance ID.
     pub fn drains(&self) -> impl ExactSizeIterator<Item = (&InstanceId, &Drain)> {
         self.drains.iter()
     }
@@ -517,8 +523,10 @@ impl Service {
         (!is_served).then(|| Arc::new(reported))
     }
 
-    /// After a restore: the newest route that instances have reported, for its groups that can take
-    /// calls. `None` if that is the restored route, and after an operator has chosen a route.
+    /// Returns the latest route reported since a snapshot restore, limited to groups that can
+    /// serve.
+    ///
+    /// Returns `None` if it matches the restored route, or once an operator has chosen a route.
     pub fn reported_route(&self) -> Option<Route> {
         let route = self.route.as_ref()?;
         let newest = self.known_route.as_ref()?;
@@ -529,8 +537,8 @@ impl Service {
         let weights = newest.weights.keep(can_serve)?;
         let reported = newest.route().keep_rules(can_serve).next(weights);
 
-        // The report adds nothing if it equals the restored route, either as it was reported or
-        // without the groups that cannot take calls.
+        // Ignore a report that matches the restored route, either before or after dropping
+        // unavailable groups.
         let has_same_weights = newest.weights == route.weights || reported.weights == route.weights;
         if has_same_weights && newest.policy == route.policy {
             return None;
@@ -538,7 +546,7 @@ impl Service {
         Some(reported)
     }
 
-    /// Whether a group has a ready instance, and is neither rolled back nor being torn down.
+    /// Returns whether a group has a ready instance and is neither rolled back nor retiring.
     fn can_serve(&self, name: &GroupName, tallies: &BTreeMap<GroupName, Tally>) -> bool {
         let is_excluded = |group: &Group| group.retiring || group.rolled_back_by.is_some();
         !self.group(name).is_some_and(is_excluded)

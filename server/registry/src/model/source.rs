@@ -1,15 +1,15 @@
-//! Sources: systems that know all their instances, such as one Kubernetes cluster.
+//! Sources: external systems, such as Kubernetes clusters, that supply complete instance lists.
 //!
-//! A *synced* instance comes from a source. It has no lease, and stays until its source or an
-//! operator removes it. Its source knows which process has an address, so it is not in the index of
-//! addresses.
+//! Instances from a source are called *synced*. They have no leases, and remain until the source or
+//! an operator removes them. They're also left out of the address index, because the source already
+//! tracks address reuse.
 
 use std::fmt;
 
 use crate::model::name::{LINK_PREFIX, NAME_BYTES_MAX, check_name};
 use crate::model::text::{check_line, checked_text};
 
-/// The longest workload, in bytes: a kind and the name of a Kubernetes object.
+/// Maximum length of a workload name, in bytes. Fits a Kubernetes kind and object name.
 pub const WORKLOAD_BYTES_MAX: usize = 320;
 
 checked_text!(
@@ -19,13 +19,13 @@ checked_text!(
     check_label
 );
 checked_text!(
-    /// The part of a source that one team controls.
+    /// A subdivision of a source, typically owned by one team.
     Namespace,
     "namespace",
     check_label
 );
 checked_text!(
-    /// What runs an instance, such as `deployment/catalog-v42`; may be empty.
+    /// The workload that runs an instance, such as `deployment/catalog-v42`. May be empty.
     Workload,
     "workload",
     |value| check_line(
@@ -36,31 +36,32 @@ checked_text!(
 );
 
 impl SourceName {
-    /// Whether the source is a link, which imports the instances of another region.
+    /// Returns whether the source is a link, which imports instances from another region.
     pub fn is_link(&self) -> bool {
         self.as_str().starts_with(LINK_PREFIX)
     }
 }
 
 fn check_label(value: &str) -> Result<(), &'static str> {
-    let rule = "must be 1 to 63 of [a-z0-9._-], starting and ending with a letter or digit";
+    let rule = "must be 1 to 63 characters from [a-z0-9._-], starting and ending with a letter or \
+                digit";
     if value.bytes().any(|byte| byte.is_ascii_uppercase()) {
         return Err(rule);
     }
     check_name(value, NAME_BYTES_MAX, rule)
 }
 
-/// One namespace of one source. Shown as `SOURCE/NAMESPACE`.
+/// A namespace qualified by its source, displayed as `SOURCE/NAMESPACE`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SourceNamespace {
-    /// The source.
+    /// The source name.
     pub source: SourceName,
-    /// The namespace.
+    /// The namespace within the source.
     pub namespace: Namespace,
 }
 
 impl SourceNamespace {
-    /// Parses `SOURCE/NAMESPACE`. `None` if a part is missing or invalid.
+    /// Parses `SOURCE/NAMESPACE`, returning `None` if either part is missing or invalid.
     pub fn parse(text: &str) -> Option<Self> {
         let (source, namespace) = text.split_once('/')?;
         Some(Self {
@@ -79,7 +80,7 @@ impl fmt::Display for SourceNamespace {
 /// Where a synced instance comes from.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
-    /// The source and the namespace of the instance.
+    /// The instance's source and namespace.
     pub from: SourceNamespace,
     /// The workload that runs the instance.
     pub workload: Workload,
@@ -94,12 +95,12 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The namespaces that may have instances of one service, sorted. It stays when the last one is
-/// denied, so that the service is not new again.
+/// The sorted list of namespaces that may provide a service's instances.
+///
+/// An empty list is kept so that another namespace can't claim the service as new.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllowedNamespaces {
     pub(crate) namespaces: Vec<SourceNamespace>,
-    /// Whether an operator has allowed or denied a namespace. Reports of sources then add no
-    /// namespace.
+    /// Whether an operator has edited the list, after which sources can no longer add to it.
     pub(crate) is_confirmed: bool,
 }

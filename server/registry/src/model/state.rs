@@ -1,4 +1,4 @@
-//! The registry, which only `apply` changes.
+//! The registry's top-level state and its accessors.
 
 pub mod address_index;
 mod cluster;
@@ -21,8 +21,9 @@ use crate::model::state::outcome_hash::OutcomeHash;
 use crate::model::state::rollouts::Rollouts;
 use crate::model::view::ServiceView;
 
-/// The state of the registry: all services, and what belongs to the cluster. A clone shares its
-/// memory until one of the two changes. Cloning takes the same time at any size.
+/// The replicated state of all services and of the cluster itself.
+///
+/// The state is copy-on-write, so cloning takes constant time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     pub(crate) applied: Position,
@@ -53,13 +54,12 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// An empty registry.
+    /// Creates an empty registry.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Skips a committed entry without a command: the first entry of a new
-    /// leader, or a change of membership.
+    /// Advances past an entry that has no command, such as a leader's no-op or a membership change.
     pub fn skip(&mut self, at: Position) {
         debug_assert!(
             at.index > self.applied.index,
@@ -70,29 +70,29 @@ impl Registry {
         self.applied = at;
     }
 
-    /// The position of the last applied entry.
+    /// Returns the position of the last applied entry.
     pub fn applied(&self) -> Position {
         self.applied
     }
 
-    /// The view of a service for callers. `None` if the service does not exist
-    /// or has no route.
+    /// Returns a service's view, or `None` if the service doesn't exist or has no route.
     pub fn view(&self, service: &ServiceName) -> Option<ServiceView> {
         self.service(service)?.view()
     }
 
-    /// The service with this name. A service that has ended exists until its last instance is
-    /// removed.
+    /// Looks up a service by name.
+    ///
+    /// A torn-down service is still returned until its last instance is gone.
     pub fn service(&self, name: &ServiceName) -> Option<&Service> {
         self.services.get(name).map(Arc::as_ref)
     }
 
-    /// All services by name.
+    /// Returns all services, sorted by name.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Service> {
         self.services.values().map(Arc::as_ref)
     }
 
-    /// The services whose names come after `name`, in order.
+    /// Returns the services that sort after `name`, in order.
     pub fn services_after(&self, name: &str) -> impl Iterator<Item = &Service> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.services
@@ -100,7 +100,7 @@ impl Registry {
             .map(|(_, service)| service.as_ref())
     }
 
-    /// The live rollouts, and the newest ended ones.
+    /// Returns the live and recently finished rollouts.
     pub fn rollouts(&self) -> &Rollouts {
         &self.rollouts
     }
@@ -109,12 +109,11 @@ impl Registry {
         self.services.get_mut(name).map(Arc::make_mut)
     }
 
-    /// The registrations of each address.
     pub(crate) fn addresses(&self) -> &AddressIndex {
         &self.addresses
     }
 
-    /// A service, and the index of addresses.
+    /// Mutably borrows a service and the address index at the same time.
     pub(crate) fn service_with_addresses(
         &mut self,
         name: &ServiceName,
@@ -137,7 +136,7 @@ impl Registry {
         (Arc::make_mut(service), &mut self.addresses)
     }
 
-    /// Removes a service that has neither a route nor instances.
+    /// Removes the service if it has neither a route nor instances.
     pub(crate) fn remove_if_ended(&mut self, name: &ServiceName) {
         let has_ended =
             |service: &Arc<Service>| service.route.is_none() && service.instances.is_empty();

@@ -5,9 +5,10 @@ use std::iter;
 
 use crate::model::printable::{is_printable, shortened};
 
-/// Defines a newtype over a shared string that only `parse` can create.
+/// Defines a validated newtype around a reference-counted string.
 ///
-/// `$field` names the value in errors. `$check` returns the rule that a string breaks.
+/// `$field` is the name used in errors. `$check` validates a string, returning the violated rule on
+/// failure.
 macro_rules! checked_text {
     ($(#[$doc:meta])* $name:ident, $field:literal, $check:expr) => {
         $(#[$doc])*
@@ -15,10 +16,11 @@ macro_rules! checked_text {
         pub struct $name(arcstr::ArcStr);
 
         impl $name {
-            /// Checks the rule of this type.
+            /// Validates and wraps `value`.
             ///
             /// # Errors
-            /// The field, the value and the rule that it breaks.
+            ///
+            /// Returns an error describing the rule that `value` violates.
             pub fn parse(value: &str) -> Result<Self, crate::model::validation_error::Invalid> {
                 match $check(value) {
                     Ok(()) => Ok(Self(value.into())),
@@ -26,7 +28,7 @@ macro_rules! checked_text {
                 }
             }
 
-            /// The text itself.
+            /// Returns the value as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -57,8 +59,7 @@ macro_rules! checked_text {
             }
         }
 
-        // Allows lookups with a plain `&str` in maps that have this type as
-        // key.
+        // Lets maps keyed by this type be queried with a `&str`.
         impl std::borrow::Borrow<str> for $name {
             fn borrow(&self) -> &str {
                 &self.0
@@ -68,17 +69,17 @@ macro_rules! checked_text {
 }
 pub(crate) use checked_text;
 
-/// The longest actor, in bytes.
+/// Maximum length of an actor name, in bytes.
 pub const ACTOR_BYTES_MAX: usize = 128;
-/// The longest identity, in bytes. This is the maximum length of a SPIFFE id.
+/// Maximum length of an identity, in bytes. Matches the limit for a SPIFFE ID.
 pub const IDENTITY_BYTES_MAX: usize = 2_048;
-/// The longest reason, in bytes.
+/// Maximum length of a reason, in bytes.
 pub const REASON_BYTES_MAX: usize = 512;
-/// The longest request id, in bytes.
+/// Maximum length of a request ID, in bytes.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
 
 checked_text!(
-    /// The person or program that a client names as the author of a change; may be empty.
+    /// The self-reported name of the user or tool making a change. May be empty.
     Actor,
     "actor",
     |value| check_line(
@@ -88,8 +89,7 @@ checked_text!(
     )
 );
 checked_text!(
-    /// The identity that a certificate proves, for example `spiffe://trimtab/operator/ann`. Empty:
-    /// none.
+    /// A certificate identity, such as `spiffe://trimtab/operator/ann`. Empty if unauthenticated.
     Identity,
     "identity",
     |value| check_line(
@@ -109,8 +109,7 @@ checked_text!(
     )
 );
 checked_text!(
-    /// The id of a request for a change. All attempts of the request have the same id. Empty: no
-    /// id.
+    /// An idempotency key shared by all attempts of a request. Empty if the client didn't set one.
     RequestId,
     "request_id",
     |value| check_line(
@@ -133,16 +132,18 @@ impl Default for Identity {
 }
 
 impl Identity {
-    /// The identity of the changes that the registry makes by itself. No certificate can have it,
-    /// because it has no scheme.
+    /// The identity used for the registry's automatic changes. It has no scheme, so no certificate
+    /// can impersonate it.
     pub const REGISTRY: &str = "registry";
 
-    /// See [`Identity::REGISTRY`].
+    /// Returns [`Identity::REGISTRY`] as an identity.
     pub fn registry() -> Self {
         Self(Self::REGISTRY.into())
     }
 
-    /// The identity itself, and each DNS name if it has several. To revoke one of them is enough.
+    /// Returns the full identity, followed by its individual DNS names if it has several.
+    ///
+    /// Revoking any of these names revokes the identity.
     pub fn names(&self) -> impl Iterator<Item = Cow<'_, str>> {
         let dns_names = self
             .0
@@ -156,7 +157,7 @@ impl Identity {
 }
 
 impl Reason {
-    /// Makes a valid reason of any text, by removing characters.
+    /// Creates a reason from arbitrary text by stripping unprintable characters and truncating.
     pub fn shortened(text: &str) -> Self {
         Self(shortened(text, REASON_BYTES_MAX).into())
     }
@@ -177,9 +178,9 @@ impl Default for RequestId {
 /// The client that requests a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Author {
-    /// The name that the client gives for itself. It is not verified.
+    /// The client's self-reported, unverified name.
     pub actor: Actor,
-    /// The identity that the client's certificate proves. Empty without TLS.
+    /// The client's authenticated identity. Empty without TLS.
     pub identity: Identity,
 }
 
@@ -193,14 +194,13 @@ impl std::fmt::Display for Author {
 }
 
 impl RequestId {
-    /// Whether the request has no id. Such a request is never recognized as a
-    /// repetition.
+    /// Returns whether the ID is unset, in which case retries can't be detected.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Checks the length of a text, and that it is printable, because it is shown on terminals.
+/// Checks that `value` fits in `bytes_max` and is safe to display in a terminal.
 pub(crate) fn check_line(
     value: &str,
     bytes_max: usize,

@@ -1,26 +1,26 @@
-//! The error for a value that breaks a rule.
+//! The validation error type.
 
 use std::fmt;
 
 use thiserror::Error;
 
-/// The maximum length of the value in an error, in bytes.
+/// Length at which values are truncated in error messages, in bytes.
 const DISPLAY_BYTES_MAX: usize = 80;
 
-/// A value that breaks a rule.
+/// A request field that failed validation.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{field} {rule}, but is {value:?}")]
+#[error("{field} {rule} (got {value:?})")]
 pub struct Invalid {
-    /// The field of the request.
+    /// The field's name.
     pub field: String,
-    /// The value of the field, shortened if it is long.
+    /// The invalid value, truncated if it's long.
     pub value: String,
-    /// The rule that the value breaks.
+    /// The requirement that the value violates.
     pub rule: String,
 }
 
 impl Invalid {
-    /// A `field` whose `value` breaks a `rule` ("must be ...").
+    /// Creates an error. `rule` follows the field name in the message, as in "must be ...".
     pub fn new(
         field: impl Into<String>,
         value: impl fmt::Display,
@@ -33,8 +33,7 @@ impl Invalid {
         }
     }
 
-    /// The same error with another field name, which can tell the position in
-    /// the request.
+    /// Replaces the field name, typically with its full path in the request.
     #[must_use]
     pub fn at(self, field: impl Into<String>) -> Self {
         Self {
@@ -44,7 +43,7 @@ impl Invalid {
     }
 }
 
-/// Shortens a value for an error message.
+/// Truncates a long value for display.
 fn shorten(value: &str) -> String {
     if value.len() <= DISPLAY_BYTES_MAX {
         return value.to_owned();

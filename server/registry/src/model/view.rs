@@ -1,4 +1,4 @@
-//! The view of one service for callers, at one revision.
+//! Views: the per-service snapshots that are sent to callers.
 
 use std::sync::Arc;
 
@@ -9,48 +9,47 @@ use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::timestamp::Timestamp;
 
-/// The route, groups and instances of one service at one revision. A clone only
-/// copies pointers.
+/// A service's route, groups and instances at one revision. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceView {
-    /// The name callers use.
+    /// The name that callers subscribe to.
     pub service: ServiceName,
-    /// The service that the group belongs to, if this is the view of a single
-    /// group (`GROUP.SERVICE`).
+    /// The parent service, if this is a single-group (`GROUP.SERVICE`) view.
     pub group_of: Option<ServiceName>,
-    /// The revision of the last change of the service.
+    /// The revision at which the service last changed.
     pub revision: Revision,
     /// The current route.
     pub route: Arc<Route>,
-    /// The route that callers follow instead of `route`. Set while `route` was
-    /// restored from a snapshot and has a group without a READY instance. It is
-    /// the newest route that instances reported, reduced to groups with a READY
-    /// instance.
+    /// A temporary override for `route` after a snapshot restore.
+    ///
+    /// Set while a weighted group in the restored route has no READY instances. It's the latest
+    /// route reported by instances, limited to the groups that do have one.
     pub fallback_route: Option<Arc<Route>>,
-    /// The revision of the last change of the route. Requests that change the
-    /// route can expect this revision.
+    /// The revision at which the route last changed, for use in conditional updates.
     pub route_revision: Revision,
-    /// The time of the first registration. Set if `route` still has the weights from a first registration,
-    /// here or in a lost cluster.
+    /// When the service first registered, in this cluster or a previous one. Only set while `route`
+    /// is still the one created by that registration.
     pub first_registration_at: Option<Timestamp>,
-    /// The groups with weight in the service, from the oldest release to the newest.
+    /// The weighted groups, oldest release first.
     pub release_order: Vec<GroupName>,
-    /// While the calls are split: the ready capacity of the last group that had all of them.
+    /// While traffic is split, the ready capacity that served all of it just before the split.
     pub baseline: Option<u64>,
     /// Every group, sorted by name.
     pub groups: Vec<(GroupName, GroupState)>,
-    /// Every instance, sorted by id.
+    /// Every instance, sorted by ID.
     pub instances: Instances,
-    /// The last revision at which an instance was removed whose address may now belong to another
-    /// process: another process had registered it, or the instance was synced. 0: never.
+    /// The last revision at which a removed instance's address may have been reused, or 0 if never.
+    /// Updated whenever a displaced or synced instance is removed.
     pub address_reuse: Revision,
-    /// The group that a rollout judges, from its first step until its analysis ends.
+    /// The group under canary analysis, from a rollout's first step until its analysis ends.
     pub canary: Option<GroupName>,
 }
 
 impl ServiceView {
-    /// The view for callers that use the name `GROUP.SERVICE`. It has only this
-    /// group, with all weight, and no rules. Case is ignored. `None` if the group does not exist.
+    /// Returns the `GROUP.SERVICE` view, which has no rules and sends all traffic to `group`.
+    ///
+    /// The lookup is case-insensitive. Returns `None` if the group doesn't exist or the combined
+    /// name is too long.
     pub fn for_group(&self, group: &GroupName) -> Option<ServiceView> {
         let mut names = self.groups.iter().map(|(name, _)| name);
         let group = names.find(|name| name.eq_ignore_case(group))?;
@@ -67,7 +66,7 @@ impl ServiceView {
         })
     }
 
-    /// The route that callers follow.
+    /// Returns the route that callers should follow.
     pub fn effective_route(&self) -> &Arc<Route> {
         self.fallback_route.as_ref().unwrap_or(&self.route)
     }

@@ -1,4 +1,4 @@
-//! Finds an earlier route in the history, for a rollback that names no group.
+//! Restores an entire route from the history, including its policy and rules.
 
 use std::sync::Arc;
 
@@ -11,8 +11,10 @@ use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::Service;
 
-/// The route before the last change that is still in effect. The search starts at the change that
-/// first created the current route, so repeated rollbacks go further and further back.
+/// Returns the route from before the latest change that is still in effect.
+///
+/// The search starts where the current route was originally created, so repeated rollbacks walk
+/// back through the history instead of undoing each other.
 pub(super) fn before_last_change(
     service: &Service,
     current: &Route,
@@ -28,8 +30,8 @@ pub(super) fn before_last_change(
             .rules
             .keep(|name| can_restore_rules(service, name, change.revision));
         if after.policy != current.policy || rules != current.rules {
-            // An earlier rollback restored the weights, and kept a newer policy or newer rules.
-            // These are undone first.
+            // An earlier rollback restored the weights but kept a newer policy or rules. Undo those
+            // first.
             return restore_exact(service, after, change.revision);
         }
 
@@ -41,7 +43,7 @@ pub(super) fn before_last_change(
             return Ok(earlier);
         }
 
-        // The change was only about rules that cannot return, so nothing of it is left to undo.
+        // This change only affected rules that can't be restored, so keep looking further back.
         origin = Some(before_origin);
     }
 
@@ -49,7 +51,7 @@ pub(super) fn before_last_change(
     Err(rollback_blocked(service, current, cause))
 }
 
-/// The route that the change with this revision has set.
+/// Returns the route that was set at `revision`.
 pub(super) fn at_revision(
     service: &Service,
     revision: Revision,
@@ -67,8 +69,9 @@ pub(super) fn at_revision(
     restore_exact(service, &change.after, change.origin())
 }
 
-/// Returns an earlier route if all its groups with weight still exist. A newer group with
-/// the same name does not count. Rules that cannot return are left out.
+/// Restores an earlier route, omitting rules whose groups are no longer available.
+///
+/// Fails if a weighted group has been torn down, even if a newer group has reused its name.
 fn restore_exact(
     service: &Service,
     route: &Route,
@@ -92,13 +95,13 @@ fn restore_exact(
     let warnings = route.weights.iter().filter_map(|(name, _)| {
         let rollback = service.group(name)?.rolled_back_by.as_ref()?;
         Some(format!(
-            "group {name} gets calls again. It was taken back by {rollback}"
+            "group {name} will receive traffic again, although it was reverted by {rollback}"
         ))
     });
 
     let restored = route.keep_rules(|name| can_restore_rules(service, name, origin));
     let omitted = route.rules.except(&restored.rules).map(|rule| {
-        format!("the rule `{rule}` does not return: its group was rolled back or is gone")
+        format!("rule `{rule}` was not restored because its group was rolled back or removed")
     });
 
     Ok(RestoredRoute {
@@ -108,7 +111,7 @@ fn restore_exact(
     })
 }
 
-/// Whether the rules of a group may return from the route that the change `origin` created.
+/// Returns whether a group's rules can be restored from the route created at `origin`.
 fn can_restore_rules(service: &Service, name: &GroupName, origin: Revision) -> bool {
     service.group(name).is_some_and(|group| {
         group.created <= origin && !group.retiring && group.rolled_back_by.is_none()

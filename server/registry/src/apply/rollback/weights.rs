@@ -1,8 +1,11 @@
-//! Chooses the weights after the rollback of a release. docs/guides/incident-response.md states this rule.
+//! Computes the weights that result from rolling back a release.
 //!
-//! 1. The weights from before the release return, unless other groups were changed since.
-//! 2. Otherwise, the groups that had calls last share them in their proportions.
-//! 3. A newer release keeps its weight. Only `force` gives it more, if no other group is left.
+//! These rules are also documented in `docs/guides/incident-response.md`:
+//!
+//! 1. Restore the weights from before the release, unless other groups have changed since.
+//! 2. If they have, divide the traffic proportionally among the groups that most recently served
+//!    it.
+//! 3. Never increase a newer release's weight, except with `force` when no other group is left.
 
 use std::sync::Arc;
 
@@ -15,8 +18,11 @@ use crate::model::rejection::{RollbackBlocked, percent};
 use crate::model::route::{Route, Weights};
 use crate::model::service::Service;
 
-/// The route without the groups `excluded`. It has the current policy and rules. `raise` is the change
-/// that gave them weight; a first route and a recovered one have none.
+/// Returns a route that gives the `excluded` groups no weight, keeping the current policy and
+/// rules.
+///
+/// `raise` is the change that gave them weight, or `None` if they got it from an initial or
+/// recovered route.
 pub(super) fn route_without(
     service: &Service,
     current: &Route,
@@ -42,8 +48,8 @@ pub(super) fn route_without(
         _ => false,
     };
 
-    // There are two candidates: the newest weights in the history that have groups which can take
-    // calls, and the weights from before the raise. Rules 1 and 2 choose between them.
+    // Choose between the weights from before the raise (rule 1) and the latest weights that include
+    // a usable group (rule 2).
     let last_serving = service
         .history()
         .find_map(|change| change.after.weights.keep(can_serve));
@@ -54,7 +60,8 @@ pub(super) fn route_without(
         (Some(before), None) => before,
         (_, Some(last)) => {
             let warning = raise.map(|raise| {
-                format!("other groups were changed since {raise}, so the weights from before it do not return")
+                format!("the original weights were not restored because other groups have changed \
+                     since {raise}")
             });
             with_weights(current, last, warning)
         }
@@ -64,7 +71,7 @@ pub(super) fn route_without(
     limit_newer_releases(service, current, earlier, is_newer, has_instances, force)
 }
 
-/// Applies rule 3: a release that is newer than the one that is taken back gains no weight.
+/// Applies rule 3, which keeps newer releases from gaining weight in a rollback.
 fn limit_newer_releases(
     service: &Service,
     current: &Route,
@@ -80,14 +87,14 @@ fn limit_newer_releases(
         return Ok(earlier);
     };
 
-    // The rest of the calls needs an older group that has instances. Callers would send the share
-    // of a group without instances to the newer release after all.
+    // Capping the newer release only works if an older group has instances. Callers would send an
+    // empty group's share to the newer release anyway.
     let has_older = weights
         .iter()
         .any(|(name, _)| !is_newer(name) && has_instances(name));
     match weights.with_fixed(&current.weights, is_newer) {
         Some(weights) if has_older => {
-            let warning = format!("{group} is a newer release, so it keeps its share");
+            let warning = format!("{group} is a newer release, so its share is unchanged");
             Ok(with_weights(current, weights, Some(warning)))
         }
         _ if force => Ok(earlier),
@@ -107,7 +114,7 @@ fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> R
     }
 }
 
-/// The reason for the refusal if no group is left that could take the calls.
+/// Explains why no group is left to take over the traffic.
 fn no_other_group(
     service: &Service,
     current: &Route,
@@ -128,8 +135,10 @@ fn no_other_group(
     }
 }
 
-/// The route with the weights from before `raise` and the current policy and rules. The shares of
-/// groups that are gone or rolled back go to the other groups. `None` if no group is left.
+/// Returns the current route with the weights from before `raise`.
+///
+/// The shares of removed and rolled-back groups are redistributed. Returns `None` if no group is
+/// left.
 fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<RestoredRoute> {
     let before = raise.before.as_ref()?;
     let should_keep = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
@@ -142,7 +151,7 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
             Some(GroupState::RolledBack) => "rolled back",
             _ => "gone",
         };
-        format!("group {name} had {had}% and is {now}: the other groups get its share")
+        format!("group {name} is {now}, so its previous {had}% share goes to the other groups")
     });
 
     Some(RestoredRoute {

@@ -1,4 +1,4 @@
-//! Starts or joins a bake. Once started, a bake moves like any other rollout.
+//! Starts or joins a bake. Once started, a bake behaves like any other rollout.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
 
 impl Registry {
-    /// Starts a bake, unless one is running or the deploy already has its result.
+    /// Starts a bake, or joins one that is running or has already produced this deploy's result.
     pub(super) fn start_bake(
         &mut self,
         at: Position,
         request: &StartRollout,
     ) -> Result<Output, Rejection> {
         let [requested] = request.canaries.as_slice() else {
-            let rule = "must be one for a bake";
+            let rule = "must list exactly one service for a bake";
             return Err(Invalid::new("canaries", request.canaries.len(), rule).into());
         };
         let running = self.rollouts.under_analysis(&requested.service);
@@ -46,8 +46,8 @@ impl Registry {
                 return Ok(self.join(at, joined));
             }
 
-            // A pass below 100% is never reused: the script is about to switch on the strength of
-            // it, and the instances may have been reinstalled since.
+            // Never reuse a pass below 100%. The script is about to switch traffic based on the
+            // result, and the instances may have been redeployed since.
             let is_final = matches!(previous.state, State::Passed | State::NotAnalyzed)
                 && previous.has_all_traffic()
                 && share == WHOLE;
@@ -89,8 +89,10 @@ impl Registry {
         Ok(self.finish(at, bake, output))
     }
 
-    /// Makes a running bake satisfy a second request too, if they differ only in duration or in
-    /// `report_only`. Otherwise the second request needs its own bake afterwards.
+    /// Extends a running bake to cover a second request that differs only in duration or
+    /// `report_only`.
+    ///
+    /// A request with any other difference needs its own bake afterward.
     fn extend_bake(
         &mut self,
         at: Position,
@@ -119,7 +121,7 @@ impl Registry {
         )
     }
 
-    /// The outcome of a start request that found an existing rollout.
+    /// Returns the output for a start request that joined an existing rollout.
     pub(super) fn join(&mut self, at: Position, rollout: Arc<Rollout>) -> Output {
         self.no_change(at).map(|routed| Outcome::Rollout {
             rollout,
@@ -128,7 +130,7 @@ impl Registry {
         })
     }
 
-    /// Ends a service's running bake, if it has one, and leaves the weights as they are.
+    /// Ends a service's running bake, if any, without changing the weights.
     pub(super) fn interrupt_bake(
         &mut self,
         at: Position,
@@ -189,7 +191,7 @@ impl Registry {
     }
 }
 
-/// The releases that a bake compares with and steps back to.
+/// Returns the releases that a bake compares against and steps back to.
 fn bake_controls(service: &Service, route: &Route, baked: &Group) -> Vec<GroupName> {
     let replaced: Vec<_> = service.replaced_by(&baked.name).collect();
     let is_recovered = service
@@ -200,8 +202,8 @@ fn bake_controls(service: &Service, route: &Route, baked: &Group) -> Vec<GroupNa
         if route.weights.only().is_none() {
             route.weights.get(&other.name) > 0
         } else if replaced.is_empty() && is_recovered {
-            // The registry has lost the record of what this release replaced. While any candidate
-            // is running, that must not be mistaken for a first deploy.
+            // After data loss, there is no record of what this release replaced. Treat any running
+            // candidate as a control, so that this isn't mistaken for a first deploy.
             let state = service.group_state(&other.name);
             other.instances > 0 && matches!(state, Some(GroupState::Standby | GroupState::Dark))
         } else {

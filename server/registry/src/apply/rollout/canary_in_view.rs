@@ -1,4 +1,4 @@
-//! Names the canary of a rollout in the view of its service, so that callers report more about it.
+//! Publishes a rollout's canary in the service's view, so that callers report on it in more detail.
 
 use crate::model::command::Command;
 use crate::model::event::Event;
@@ -8,8 +8,9 @@ use crate::model::revision::Position;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Updates all services of the rollouts that a command may have changed. A rollout can end
-    /// without a change of their routes, so this can add the event of a new view.
+    /// Refreshes the published canary of every service that a command may have affected.
+    ///
+    /// This can publish a new view, because a rollout can end without a route change.
     pub(crate) fn update_canaries(
         &mut self,
         at: Position,
@@ -31,7 +32,7 @@ impl Registry {
         }
     }
 
-    /// Returns the services of the rollouts and bakes that a command may have changed.
+    /// Returns the services in any rollout or bake that the command may have changed.
     fn affected_services(
         &self,
         command: &Command,
@@ -43,8 +44,8 @@ impl Registry {
             _ => None,
         });
 
-        // Even a shift that changes no weight ends the analysis of a shipped release. Such a shift
-        // may have no event, so its services are taken from the command.
+        // Even a no-op shift ends a shipped release's analysis. It may not emit an event, so take
+        // the services from the command instead.
         let shifts = match command {
             Command::Shift(request) => &request.shifts[..],
             _ => &[],
@@ -66,7 +67,7 @@ impl Registry {
             .collect()
     }
 
-    /// The group that a rollout or a bake judges in a service, from its first step on.
+    /// Returns the group under analysis, once its rollout or bake has taken its first step.
     pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {
         let mut rollouts = self.rollouts.for_service(service);
         let analyzed =

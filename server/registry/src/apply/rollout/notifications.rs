@@ -1,4 +1,4 @@
-//! Records the notifications of a rollout, and drops those that were delivered.
+//! Manages each rollout's queue of webhook notifications.
 
 use std::sync::Arc;
 
@@ -11,8 +11,7 @@ use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, Stat
 use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
 
-/// The maximum number of notifications that a rollout keeps. Without a webhook none is ever
-/// confirmed, so the list would otherwise only grow.
+/// Maximum queue length per rollout. The queue is never drained if no webhook is configured.
 const NOTIFICATIONS_MAX: usize = 32;
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
@@ -28,7 +27,7 @@ impl Registry {
             .notifications
             .retain(|notification| notification.revision > request.revision);
 
-        // The rollout keeps its revision, so a move that the leader has proposed stays valid.
+        // Keep the rollout's revision so that in-flight moves aren't invalidated.
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
 
@@ -41,7 +40,7 @@ impl Registry {
 }
 
 impl Rollout {
-    /// Adds a notification if the change since `before` has one.
+    /// Queues a notification if the transition from `before` calls for one.
     pub(super) fn notify(&mut self, before: Option<&Rollout>) {
         let kind = match (before, self.state) {
             (_, State::NotAnalyzed) => return,
@@ -65,13 +64,14 @@ impl Rollout {
         self.add_notification(kind, &message, self.revision, self.changed_at);
     }
 
-    /// Whether the rollout is paused until an operator acts. A pause for the check of a deploy job
-    /// does not count, because the job ends it.
+    /// Returns whether the rollout is paused until an operator acts.
+    ///
+    /// Pausing for a check doesn't count, because the deploy job resumes the rollout.
     fn awaits_operator(&self) -> bool {
         self.state == State::Paused && self.finding.cause != Cause::Check
     }
 
-    /// Adds a notification with the current share.
+    /// Queues a notification, dropping the oldest one if the queue is full.
     pub(super) fn add_notification(
         &mut self,
         kind: NotificationKind,

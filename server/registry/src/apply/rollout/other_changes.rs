@@ -1,4 +1,4 @@
-//! What happens to a rollout when another command changes the route of its service.
+//! Keeps rollouts consistent with route changes made by other commands.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use crate::model::route::shares;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Fills in the group of a rollback that names none. During a live rollout, such a rollback
-    /// means the canary. Before the first step it would otherwise undo the previous release. It
-    /// also means the canary after the rollout was rolled back, until the route changes again: the
-    /// operator wanted the same as the rollout, and was only slower.
+    /// Defaults a rollback's group to the current rollout's canary.
+    ///
+    /// Without this, a rollback before the first step would undo the previous release. The default
+    /// also applies to a rolled-back rollout until the route next changes, in case the operator was
+    /// racing an automatic rollback.
     pub(crate) fn rollback_target<'a>(
         &self,
         request: &'a RollbackTarget,
@@ -42,8 +43,10 @@ impl Registry {
         }
     }
 
-    /// Ends the rollouts whose canary an operator has just rolled back, and rolls back their other
-    /// services. The rollback succeeds even if that is not possible.
+    /// Ends any rollout whose canary an operator just rolled back.
+    ///
+    /// The rollout's other services are rolled back on a best-effort basis, with failures reported
+    /// as warnings.
     pub(crate) fn end_rolled_back(
         &mut self,
         at: Position,
@@ -81,14 +84,15 @@ impl Registry {
             warnings.push(format!("this ends the {} of {}", rollout.noun(), target.service).into());
             warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
-            // Each canary that still has calls causes a warning. Without any, all were rolled back.
+            // There is one warning per canary that still has traffic, so no warnings means that all
+            // were rolled back.
             let is_complete = self.unanalyzed_canary_warnings(&rollout).is_empty();
             self.end(at, rollout, is_complete, finding, change);
         }
     }
 
-    /// Warnings about the canaries that keep their calls, if this rollback has changed the weights
-    /// of a live rollout, or has undone a part of one that is done.
+    /// Warns about canaries that still have traffic after a rollback interrupts a live rollout or
+    /// partially undoes a completed one.
     fn remaining_canary_warnings(
         &self,
         at: Position,
@@ -109,7 +113,7 @@ impl Registry {
         let canary = rollout.canary(&target.service);
         let is_undone = rollout.state == State::Completed
             && canary.is_some_and(|canary| self.is_rolled_back(canary));
-        // If this command has changed the rollout, it has already warned about the canaries.
+        // Avoid duplicate warnings if this command has already updated the rollout.
         if (rollout.is_live() || is_undone) && rollout.revision != at.revision() {
             self.unanalyzed_canary_warnings(rollout)
         } else {
@@ -117,7 +121,7 @@ impl Registry {
         }
     }
 
-    /// The live rollout whose canary lost its calls by this rollback.
+    /// Returns the live rollout whose canary this rollback reverted, if any.
     fn rollout_undone_by(&self, target: &RollbackTarget) -> Option<Rollout> {
         let rollout = self.rollouts.live(&target.service)?;
         let canary = rollout.canary(&target.service)?;
@@ -126,8 +130,9 @@ impl Registry {
         (is_named || lost_traffic).then(|| Rollout::clone(rollout))
     }
 
-    /// Ends the rollouts of the services that an operator has just switched to another group. This
-    /// includes a switch to the group that has all calls before the first step.
+    /// Ends the rollouts of services that an operator just switched to another group.
+    ///
+    /// This includes a no-op switch to the control before the rollout's first step.
     pub(crate) fn end_switched(
         &mut self,
         at: Position,
@@ -182,12 +187,12 @@ impl Registry {
         }
     }
 
-    /// Updates the rollouts of services whose weights were changed in any other way.
+    /// Updates rollouts after a command changes their weights or removes their services.
     pub(crate) fn reconcile_rollouts(&mut self, at: Position, events: &[Event]) {
         for event in events {
             match event {
                 Event::ServiceEnded(service, _) => {
-                    self.interrupt_bake(at, service, "the service has ended", &Change::default());
+                    self.interrupt_bake(at, service, "the service was removed", &Change::default());
                     self.rollouts.drop_closed(service, 0);
                     self.drop_orphaned_rollouts(service);
                 }
@@ -197,7 +202,7 @@ impl Registry {
         }
     }
 
-    /// Drops an ended service's rollouts, except those shared with a service that still exists.
+    /// Drops a removed service's rollouts, except those shared with a service that still exists.
     fn drop_orphaned_rollouts(&mut self, ended: &ServiceName) {
         let has_ended = |canary: &Canary| {
             self.service(&canary.service)
@@ -215,7 +220,7 @@ impl Registry {
         }
     }
 
-    /// Ends or updates the rollouts of a service after a change of its weights.
+    /// Ends or updates a service's rollouts after a weight change.
     fn reconcile_route_change(&mut self, at: Position, change: &RouteChange) {
         let weights = &change.after.weights;
         if !change.changes_weights() {
@@ -254,18 +259,19 @@ impl Registry {
                 let final_change = rollout.automatic_change("", change.at);
                 self.end(at, changed, is_complete, finding, &final_change);
             } else if rollout.is_open() {
-                // A control that has calls again must not be torn down, and a step back must not
-                // undo the new weights.
+                // Don't tear down a control that is serving traffic again, and don't let a step
+                // back overwrite the new weights.
                 changed.awaits_teardown &= !uses_control;
                 changed.can_step_back = false;
-                // The rollout keeps its revision, so that a comparison of revisions shows that the
-                // route was changed after the rollout.
+                // Keep the rollout's revision, so that the route is recognizably newer than the
+                // rollout.
                 self.rollouts.store(Arc::new(changed));
             }
         }
     }
 
-    /// Pauses all rollouts after a restore. They may have ended since the snapshot was saved.
+    /// Pauses live rollouts after a restore, since they may have ended after the snapshot was
+    /// taken.
     pub(crate) fn pause_restored_rollouts(&mut self, at: Position) {
         let open: Vec<_> = self.rollouts.open().cloned().collect();
         for rollout in open {
@@ -274,8 +280,8 @@ impl Registry {
             rollout.can_step_back = false;
 
             if rollout.is_live() {
-                let message = "the registry was restored from a snapshot. Check that this rollout \
-                               is still wanted";
+                let message = "the registry was restored from a snapshot. Check whether this \
+                               rollout should continue";
                 rollout.state = State::Paused;
                 rollout.finding = Finding::new(Cause::Restored, message);
             }
@@ -284,7 +290,7 @@ impl Registry {
         }
     }
 
-    /// Ends a rollout: as rolled back if all its canaries were, and otherwise as taken over.
+    /// Ends a rollout as either rolled back or taken over.
     fn end(
         &mut self,
         at: Position,
@@ -308,7 +314,7 @@ impl Registry {
         group.is_some_and(|group| group.rolled_back_by.is_some())
     }
 
-    /// Warnings about the canaries that keep calls when their rollout ends early.
+    /// Returns a warning for each canary that still has traffic when its rollout ends early.
     fn unanalyzed_canary_warnings(&self, rollout: &Rollout) -> Vec<Notice> {
         let warning = |canary: &Canary| {
             let Canary { service, group, .. } = canary;
@@ -318,10 +324,10 @@ impl Registry {
             }
 
             let text = format!(
-                "{group} of service {service} keeps {}% of the calls, and is not judged any more",
+                "{service} {group} still receives {}% of traffic, but is no longer being analyzed",
                 percent(weight)
             );
-            let rollback = NextStep::new("To take it back", Verb::Rollback);
+            let rollback = NextStep::new("To roll it back", Verb::Rollback);
             Some(Notice::new(text, rollback.service(service).target(group)))
         };
         rollout.canaries.iter().filter_map(warning).collect()

@@ -1,7 +1,8 @@
-//! Records the instances that end without a drain while their rollout is judged.
+//! Records instances that exit without draining during canary analysis.
 //!
-//! An instance has ended if its supervisor or its source says so, if another process registers its
-//! id, or if it becomes SUSPECT. If a SUSPECT process returns, its record is removed.
+//! An exit is either reported by a supervisor or source, or inferred when the instance becomes
+//! SUSPECT or a new process registers its ID. The record is removed if a SUSPECT process turns out
+//! to be alive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +13,11 @@ use crate::model::name::{InstanceId, ServiceName};
 use crate::model::rollout::{Canary, Exit, Restart, Rollout};
 use crate::model::state::Registry;
 
-/// The number of restarts that a canary stores. It is several times what a rollback needs.
+/// Maximum number of restarts stored per canary. Several times what it takes to trigger a rollback.
 const RESTARTS_MAX: usize = 128;
 
 impl Registry {
-    /// Records the end of an instance that is still registered.
+    /// Records an instance's exit. The instance must still be registered.
     pub(crate) fn record_restart(&mut self, service: &ServiceName, id: &InstanceId, exit: Exit) {
         if let Some(restart) = self.new_restart(service, id, exit) {
             self.edit_restarts(service, |restarts| {
@@ -27,7 +28,7 @@ impl Registry {
         }
     }
 
-    /// Records that the process of a SUSPECT instance still runs.
+    /// Removes the exit inferred for a SUSPECT instance that turned out to be alive.
     pub(crate) fn forget_restart(&mut self, service: &ServiceName, id: &InstanceId) {
         let Some((_, canary)) = self.analyzed_canary(service) else {
             return;
@@ -44,8 +45,10 @@ impl Registry {
         }
     }
 
-    /// Records a restart if a new process takes over an id, and forgets one if the old process
-    /// returns. It must run before the instance with this id is added.
+    /// Records a restart if a new process takes over `id`, or retracts one if the old process is
+    /// back.
+    ///
+    /// Must be called before the new instance is inserted.
     pub(crate) fn record_registration(&mut self, request: &Register, id: &InstanceId) {
         if self.analyzed_canary(&request.service).is_none() {
             return;
@@ -62,9 +65,10 @@ impl Registry {
                 };
                 self.record_restart(&request.service, id, exit);
             }
-            // The same process registers again and was not SUSPECT, so no end was recorded.
+            // The same process is re-registering and wasn't SUSPECT, so there is nothing to
+            // retract.
             Some(before) if before.suspect_since().is_none() => {}
-            // The process has only lost its lease, so its recorded end was not one.
+            // The process only lost its lease and never actually exited.
             _ if request.instance.first_lease.is_some() => {
                 self.forget_restart(&request.service, id)
             }
@@ -72,7 +76,7 @@ impl Registry {
         }
     }
 
-    /// The last end of a synced instance, if a rollout counts it and does not have it yet.
+    /// Returns a synced instance's last exit, if a rollout still needs to record it.
     pub(crate) fn new_exit(
         &self,
         service: &ServiceName,
@@ -86,8 +90,7 @@ impl Registry {
         Some(restart.exit)
     }
 
-    /// The record for the end of an instance. `None` if no rollout counts this end, or if it is
-    /// recorded already.
+    /// Builds the record for an exit, unless it's a duplicate or isn't relevant to any rollout.
     fn new_restart(&self, service: &ServiceName, id: &InstanceId, exit: Exit) -> Option<Restart> {
         let (rollout, canary) = self.analyzed_canary(service)?;
         let service = self.service(service)?;
@@ -98,9 +101,8 @@ impl Registry {
             exit,
         };
 
-        // A source repeats the last end of each instance, also an end that was dropped from the
-        // full list. So that it is not recorded again, an end must then be newer than the oldest
-        // one kept.
+        // Sources keep resending each instance's last exit. Once the list is full, only accept
+        // exits newer than the oldest entry, so that evicted ones aren't recorded again.
         let since = match canary.restarts.first() {
             Some(oldest) if canary.restarts.len() >= RESTARTS_MAX => {
                 oldest.exit.at.saturating_add(Duration::from_millis(1))
@@ -120,9 +122,10 @@ impl Registry {
         Some((rollout, rollout.canary(service)?))
     }
 
-    /// Changes the restarts of a service's canary. The rollout keeps its revision, because a move
-    /// of the leader is refused if the revision has changed. Otherwise a crash loop could block all
-    /// moves, also the rollback.
+    /// Modifies a canary's restart list without bumping the rollout's revision.
+    ///
+    /// A new revision invalidates in-flight moves, so bumping it would let a crash loop block its
+    /// own rollback.
     fn edit_restarts(&mut self, service: &ServiceName, edit: impl FnOnce(&mut Vec<Restart>)) {
         let Some((rollout, _)) = self.analyzed_canary(service) else {
             return;

@@ -1,4 +1,4 @@
-//! Starts a rollout, or finds the one that the same request has started before.
+//! Starts a rollout, or joins an existing one for the same canaries.
 
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ impl Registry {
                 return Ok(registry.join(at, rollout));
             }
 
-            // A start can fail after it has rolled back other rollouts, so it works on a copy.
+            // Work on a copy, because starting can fail after other rollouts have been rolled back.
             let mut changed = registry.clone();
             let output = changed.start(at, request)?;
             *registry = changed;
@@ -70,7 +70,7 @@ impl Registry {
         })
     }
 
-    /// The rollout that has all these canaries, if it is live or its result is still in effect.
+    /// Returns the latest rollout if it covers all of these canaries and is live or still at 100%.
     fn joinable(&self, request: &[NewCanary]) -> Option<Arc<Rollout>> {
         let newest = self
             .rollouts
@@ -86,8 +86,7 @@ impl Registry {
         request.iter().all(is_included).then(|| Arc::clone(newest))
     }
 
-    /// Starts a new rollout. An error may leave the registry half changed, so `self` must be a
-    /// copy.
+    /// Starts a new rollout. Call this on a copy, since an error can leave partial changes behind.
     fn start(&mut self, at: Position, request: &StartRollout) -> Result<Output, Rejection> {
         let change = &request.change;
         let mut teardown_events = Vec::new();
@@ -126,13 +125,13 @@ impl Registry {
             .extend(self.record_state(at, &rollout, change));
         match self.check_capacity(&rollout, 0) {
             Err(finding) => rollout.finding = finding,
-            // A route changes at most once at one revision. After a replacement, the leader makes
-            // the first step.
+            // A route can only change once per revision. If replacing a rollout already changed it,
+            // leave the first step to the leader.
             Ok(()) if !output.outcome.changes.is_empty() => {}
             Ok(()) => output.append(self.go_to_step(at, &mut rollout, 0, change)?),
         }
 
-        // The first step may have announced the same service, and one event is enough.
+        // The first step may already have emitted an event for the same service.
         for event in teardown_events {
             if !output.events.contains(&event) {
                 output.events.push(event);
@@ -178,14 +177,15 @@ impl Registry {
             return Ok(());
         }
         Err(Rejection::Full {
-            description: "the number of live rollouts".to_owned(),
+            description: "the number of active rollouts".to_owned(),
             limit: ANALYZED_ROLLOUTS_MAX as u64,
-            remedy: "wait until one ends".to_owned(),
+            remedy: "wait for one to finish".to_owned(),
             verb: Some(Verb::ListRollouts),
         })
     }
 
-    /// Ends the teardown of a canary. After a revert, the Pods of a torn-down group can still run.
+    /// Cancels a canary's teardown, so that a reverted deploy can reuse Pods that are still
+    /// running.
     fn end_teardown(&mut self, at: Position, canary: &NewCanary) -> Option<Event> {
         let service = self.service_mut(&canary.service)?;
         *service = service.without_teardown(&[&canary.group])?;
@@ -193,7 +193,7 @@ impl Registry {
         service.changed()
     }
 
-    /// Rolls back the live rollouts of the services, if the request allows it.
+    /// Rolls back the services' live rollouts, or rejects the request if `replace` isn't set.
     fn replace_rollouts(
         &mut self,
         at: Position,
@@ -237,7 +237,7 @@ impl Registry {
         Ok(output)
     }
 
-    /// Creates the canary of one service. Its controls are the other groups that have weight.
+    /// Creates a service's canary, using all other weighted groups as its controls.
     fn new_canary(&self, request: &NewCanary, at: Timestamp) -> Result<Canary, Rejection> {
         let (service, route) = self.current(&request.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
@@ -258,8 +258,8 @@ impl Registry {
             restarts: Vec::new(),
         };
 
-        // A group that has calls already may have no earlier route to return to. Its rollout could
-        // not be rolled back, so it is refused. The plan itself is not needed.
+        // Reject a rollout that could never be rolled back. This happens when the group already has
+        // traffic and there is no earlier route to restore.
         let force = true;
         self.plan_roll_back(&canary, force)?;
         Ok(canary)
@@ -267,7 +267,7 @@ impl Registry {
 }
 
 impl Rollout {
-    /// Creates a rollout that waits for its first step.
+    /// Creates a rollout that hasn't taken its first step yet.
     pub(super) fn new(at: Position, canaries: Vec<Canary>, request: &StartRollout) -> Self {
         let change = &request.change;
         Self {

@@ -1,4 +1,4 @@
-//! Applies a decision of the leader about a rollout, if the decision is still current.
+//! Applies the leader's rollout decisions, rejecting stale ones.
 
 use crate::model::command::{Change, MoveRollout};
 use crate::model::outcome::{Output, RouteUpdate};
@@ -20,8 +20,8 @@ impl Registry {
             .get(request.id)
             .ok_or(RolloutRejection::Unknown(request.id))?;
 
-        // A deposed leader has not seen the latest calls. An operator's request wins over a move
-        // that was decided before it.
+        // Reject moves from a deposed leader, whose data is stale, and moves that raced with an
+        // operator's request.
         if request.term != at.term || request.from != current.revision {
             return Err(RolloutRejection::Changed.into());
         }
@@ -37,7 +37,8 @@ impl Registry {
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)
             }
-            // A rollout that is done keeps its state. People are notified only of a new cause.
+            // A completed rollout stays completed, and only sends a notification when the cause
+            // changes.
             Move::Hold if rollout.can_step_back => {
                 let before = std::mem::replace(&mut rollout.finding, finding);
                 if before.cause != rollout.finding.cause {
@@ -78,9 +79,8 @@ impl Registry {
             Move::TryRollBack if is_running && rollout.step > Some(0) => {
                 self.check_roll_back(&rollout)?;
 
-                // If the trial fails, the canary must get no more calls than it has now. A return
-                // leads to `stepped_back_from`, so an earlier, higher position is cleared here, and
-                // `go_to_step` records the current one.
+                // If the trial fails, the canary must not return to more traffic than it has now.
+                // Clear any higher position so that `go_to_step` records the current one.
                 rollout.stepped_back_from = None;
                 let forced = Change {
                     force: true,
@@ -92,7 +92,7 @@ impl Registry {
             }
             Move::Finalize if rollout.can_step_back => {
                 rollout.can_step_back = false;
-                // If the analysis ends with a finding, an operator must decide about the controls.
+                // If the analysis ended with a problem, leave the teardown to an operator.
                 rollout.awaits_teardown &= finding.cause == Cause::None;
                 self.no_change(at)
             }
@@ -122,7 +122,7 @@ impl Registry {
         Ok(self.finish(at, rollout, output))
     }
 
-    /// Goes to a higher step, if all groups have the capacity for it.
+    /// Moves to a higher step if every group has enough capacity.
     fn raise_share(
         &mut self,
         at: Position,
@@ -137,8 +137,8 @@ impl Registry {
         let output = self.go_to_step(at, rollout, step, change)?;
         rollout.finding = finding;
 
-        // Only a rollout that the leader has finished can step back. After a promotion it cannot,
-        // because the operator has overruled the analysis.
+        // Only automatically completed rollouts can step back. A manual promotion overrides the
+        // analysis, so it never sets this flag.
         rollout.can_step_back =
             rollout.state == State::Completed && self.has_controls_available(rollout);
         Ok(output)
@@ -146,8 +146,7 @@ impl Registry {
 }
 
 impl Rollout {
-    /// The author and reason in the history, for a change that the rollout makes by itself. A
-    /// reason that is too long is cut.
+    /// Builds the history metadata for an automatic change, truncating `reason` if necessary.
     pub fn automatic_change(&self, reason: &str, at: Timestamp) -> Change {
         let mut end = reason.len().min(REASON_BYTES_MAX);
         while !reason.is_char_boundary(end) {
@@ -166,17 +165,17 @@ impl Rollout {
     }
 }
 
-/// The reason for a move, as the history shows it.
+/// Returns the reason to record in the history for a move.
 fn reason(rollout: &Rollout, request: &MoveRollout) -> String {
     match (request.to, rollout.step) {
-        (Move::Advance, None) => "the first step".to_owned(),
+        (Move::Advance, None) => "first step".to_owned(),
         (Move::Advance, Some(_)) => {
-            format!("the step at {}% passed", percent(rollout.share()))
+            format!("the {}% step passed", percent(rollout.share()))
         }
         (Move::StepBack | Move::TryRollBack, _) => {
-            format!("a step back: {}", request.finding.message)
+            format!("stepped back: {}", request.finding.message)
         }
-        (Move::Return, _) => format!("the end of a step back: {}", request.finding.message),
+        (Move::Return, _) => format!("resumed after stepping back: {}", request.finding.message),
         _ => request.finding.message.clone(),
     }
 }

@@ -1,4 +1,4 @@
-//! An operator pauses, resumes, promotes or aborts a rollout.
+//! Handles operator requests to pause, resume, promote or abort a rollout.
 
 use std::sync::Arc;
 
@@ -48,11 +48,12 @@ impl Registry {
         })
     }
 
-    /// Checks that a request means the release of this rollout.
+    /// Checks that `request` refers to this rollout's release.
     ///
     /// # Errors
-    /// The request names another group. Or it is an abort that names no release, and the rollout
-    /// has ended.
+    ///
+    /// Fails if the request specifies a different group, or aborts a finished rollout without
+    /// specifying the release.
     pub fn check_release(
         &self,
         rollout: &Rollout,
@@ -61,8 +62,8 @@ impl Registry {
         let canary = check_group(rollout, request)?;
 
         let is_named = request.group.is_some() || request.expected_id.is_some();
-        // An abort of a rollout that is rolled back counts as a repetition, but only until the
-        // route changes again. After that, the operator may mean the later change.
+        // Aborting a rolled-back rollout is a harmless repeat until the route changes again. After
+        // that, the operator may be trying to undo the later change.
         let is_duplicate = rollout.state == State::RolledBack
             && self.newest_route([&request.service]) <= rollout.route_revision.max(rollout.id);
         if request.action != Action::Abort || is_named || rollout.is_live() || is_duplicate {
@@ -81,7 +82,7 @@ impl Registry {
         })
     }
 
-    /// The newest rollout that a service had at a revision.
+    /// Returns a service's latest rollout as of `revision`.
     pub(super) fn rollout_at(
         &self,
         service: &ServiceName,
@@ -95,7 +96,7 @@ impl Registry {
         }
     }
 
-    /// Carries out an operator's action, if the state of the rollout allows it.
+    /// Applies an operator's action if the rollout's state allows it.
     fn apply_action(
         &mut self,
         at: Position,
@@ -138,7 +139,7 @@ impl Registry {
         }
     }
 
-    /// Goes to `step` without waiting for a verdict.
+    /// Advances to `step` without waiting for a verdict.
     fn promote(
         &mut self,
         at: Position,
@@ -148,7 +149,7 @@ impl Registry {
     ) -> Result<Output<RouteUpdate>, Rejection> {
         let percent_before = percent(rollout.share());
 
-        // A promotion overrules the finding. Otherwise the leader would undo it at once.
+        // Override the finding, or the leader would immediately step back again.
         if rollout.state == State::Held || rollout.stepped_back_from.is_some() {
             rollout.is_service_hold_overridden |= rollout.finding.cause == Cause::ServiceWorse;
             rollout.is_suspicion_overridden |= rollout.finding.cause == Cause::CanarySuspected;
@@ -158,14 +159,13 @@ impl Registry {
             .go_to_step(at, rollout, step, change)
             .map_err(without_min_ready)?;
         if rollout.state == State::Completed {
-            let verb = format!("promoted from {percent_before}% to all calls, without a verdict,");
+            let verb = format!("promoted from {percent_before}% to 100% without a verdict");
             rollout.finding = operator_finding(&verb, change);
         }
         Ok(output)
     }
 
-    /// Whether a canary of an ended rollout still has calls, and none of its services has a live
-    /// rollout.
+    /// Returns whether a finished rollout still has a canary with traffic, and no live successor.
     fn is_in_effect(&self, rollout: &Rollout) -> bool {
         let is_free = |canary: &Canary| self.rollouts.live(&canary.service).is_none();
         let has_weight = |canary| self.canary_weight(canary) > 0;
@@ -173,7 +173,7 @@ impl Registry {
     }
 }
 
-/// Returns the canary of the service, unless the request names another group.
+/// Returns the service's canary, failing if the request specifies a different group.
 fn check_group<'a>(
     rollout: &'a Rollout,
     request: &UpdateRollout,
@@ -191,7 +191,7 @@ fn check_group<'a>(
     }
 }
 
-/// Refuses a request that expects another rollout, or a check for which the rollout does not wait.
+/// Checks the request's `expected_id` and `checked_step` preconditions.
 fn check_conditions(rollout: &Rollout, request: &UpdateRollout) -> Result<(), RolloutRejection> {
     let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
     let is_checked = |step| awaits_check && rollout.step == Some(step);
@@ -203,8 +203,7 @@ fn check_conditions(rollout: &Rollout, request: &UpdateRollout) -> Result<(), Ro
     }
 }
 
-/// The refusal of an action that the state of the rollout does not allow, with a command to use
-/// instead.
+/// Builds the rejection for an action that isn't allowed in the current state.
 fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
     let Some(canary) = rollout.canary(service) else {
         return RolloutRejection::Unknown(rollout.id);
@@ -213,12 +212,13 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
     let next_step = match rollout.state {
         State::Held => {
             let reason = &rollout.finding.message;
-            let purpose = format!("It is not paused: {reason}. To make the next step anyway");
+            let purpose = format!("Only a paused rollout can be resumed, and this one is held: {reason}. To \
+                 advance anyway");
             NextStep::new(purpose, Verb::Promote)
         }
         State::RolledBack => NextStep::new("To try again", Verb::RetryRollout),
         State::Completed if rollout.can_step_back => {
-            NextStep::new("To prevent a step back", Verb::PromoteAll)
+            NextStep::new("To keep it from stepping back", Verb::PromoteAll)
         }
         _ => NextStep::new("To see the weights", Verb::Status),
     };

@@ -1,5 +1,4 @@
-//! Finds the difference between the complete set of a source and the registry. Only the difference
-//! is written to the log.
+//! Diffs a source's full instance list against the registry, so that only changes are logged.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +7,18 @@ use crate::model::instance::Status;
 use crate::model::name::{ID_BYTES_MAX, InstanceId};
 use crate::model::state::Registry;
 
-/// The size of the texts in one command, in bytes. It keeps the log entry far below its limit.
+/// Approximate maximum command size, which keeps log entries well below their size limit.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// An estimate of the bytes that the tag and the length of one text take in a command.
+/// Estimated encoding overhead per string, for its tag and length.
 const FRAMING_BYTES: usize = 8;
 
 impl Registry {
-    /// The commands that make the instances of a source equal to `desired.put`, in order. There is
-    /// at least one, and it may change nothing. Removals come last, so that callers always have
-    /// instances. `desired.remove` is ignored.
+    /// Returns the sequence of commands that brings a source's instances in line with
+    /// `desired.put`.
+    ///
+    /// There is always at least one command, which may be a no-op. Removals come last so that
+    /// callers are never left without instances. `desired.remove` is ignored.
     pub fn difference(&self, mut desired: SyncInstances) -> Vec<SyncInstances> {
         let mut put = std::mem::take(&mut desired.put);
         let mut remove: Vec<InstanceId> = Vec::new();
@@ -54,17 +55,16 @@ impl Registry {
     }
 }
 
-/// Splits a difference into commands of at most [`BATCH_BYTES`].
+/// Splits a diff into commands of at most [`BATCH_BYTES`].
 struct Batches {
     full: Vec<SyncInstances>,
     current: SyncInstances,
-    /// The size of `current`.
+    /// Estimated size of `current`.
     bytes: usize,
 }
 
 impl Batches {
-    /// Returns the command that takes the next `bytes`. Starts a new command if the current one is
-    /// full.
+    /// Returns a command with room for `bytes`, starting a new one if necessary.
     fn reserve(&mut self, bytes: usize) -> &mut SyncInstances {
         if self.bytes + bytes > BATCH_BYTES {
             self.full.push(self.current.clone());
@@ -78,8 +78,9 @@ impl Batches {
     }
 }
 
-/// Moves the oldest READY instance of each group to the front, behind the oldest instance. The
-/// first command then has all groups, and decides about the route as one large command would.
+/// Moves each group's oldest READY instance to the front, right after the oldest instance overall.
+///
+/// This puts every ready group in the first batch, so batching doesn't affect the initial route.
 fn with_each_group_first(instances: Vec<SyncedInstance>) -> impl Iterator<Item = SyncedInstance> {
     let mut seen = BTreeSet::new();
     let mut first = Vec::new();
@@ -96,7 +97,7 @@ fn with_each_group_first(instances: Vec<SyncedInstance>) -> impl Iterator<Item =
     first.into_iter().chain(rest)
 }
 
-/// An estimate of the size of an instance in a command, in bytes.
+/// Estimates an instance's encoded size.
 fn bytes(instance: &SyncedInstance) -> usize {
     let texts = [
         instance.id.as_str(),

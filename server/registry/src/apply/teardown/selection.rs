@@ -11,7 +11,7 @@ use crate::model::service::Service;
 #[derive(Default)]
 pub(super) struct Selection {
     pub(super) groups: Vec<GroupName>,
-    /// One for each old release that is left running.
+    /// A warning for each old release that is left running.
     pub(super) warnings: Vec<Notice>,
 }
 
@@ -51,7 +51,7 @@ pub(super) fn select(service: &Service, request: &Teardown) -> Selection {
     for group in service.groups() {
         let name = &group.name;
         let reason = if predecessors.contains(&name) {
-            // A group that never had weight was registered anew after its namesake was removed.
+            // If the group never had weight, it's a new one that reuses the predecessor's name.
             let may_be_new = !group.had_weight || service.may_run_new_build(group);
             if group.retiring || !may_be_new {
                 selection.groups.push(name.clone());

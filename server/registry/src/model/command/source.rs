@@ -1,4 +1,4 @@
-//! The commands of sources, and those of operators about sources.
+//! Commands for syncing and managing sources.
 
 use crate::model::command::{Change, KnownRoute};
 use crate::model::instance::{Capacity, Metadata, Status};
@@ -8,79 +8,78 @@ use crate::model::source::{Namespace, SourceName, SourceNamespace, Workload};
 use crate::model::text::{Identity, Reason};
 use crate::model::timestamp::Timestamp;
 
-/// An instance as its source describes it.
+/// An instance as reported by its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncedInstance {
-    /// The instance id, unique within the service.
+    /// The instance ID, unique within the service.
     pub id: InstanceId,
-    /// The group, which is the release that the instance runs.
+    /// The group (release) that the instance belongs to.
     pub group: GroupName,
     /// The address that callers connect to.
     pub address: Address,
-    /// The failure domain of the instance.
+    /// The instance's failure domain.
     pub zone: Zone,
-    /// The weight of the instance within its group.
+    /// The instance's relative weight within its group.
     pub capacity: Capacity,
-    /// Further attributes for callers.
+    /// Key-value pairs published to callers.
     pub metadata: Metadata,
-    /// The status of the instance. SUSPECT means that the source cannot tell whether it runs.
+    /// The instance's status. SUSPECT means that the source can't tell whether it's running.
     pub status: Status,
-    /// The identity that the instance's certificate must prove. `None` if it serves plain text.
+    /// The identity in the instance's certificate, or `None` if it serves plaintext.
     pub tls_identity: Option<TlsIdentity>,
-    /// The namespace that controls the instance.
+    /// The namespace that the instance belongs to.
     pub namespace: Namespace,
     /// The workload that runs the instance.
     pub workload: Workload,
-    /// The last time that the program of the instance ended, and how.
+    /// The instance's most recent process exit.
     pub last_exit: Option<Exit>,
     /// Why the instance is not READY.
     pub reason: Reason,
 }
 
-/// What a source stored about a service of a lost cluster.
+/// A source's saved copy of a service's state, used to recover from data loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownService {
-    /// The last route.
+    /// The last known route.
     pub route: KnownRoute,
-    /// The namespaces of the source that were allowed.
+    /// The source's namespaces that were allowed for the service.
     pub namespaces: Vec<Namespace>,
     /// The groups that were being torn down.
     pub retiring: Vec<GroupName>,
 }
 
-/// Changes the instances that one source has of one service. An instance that is refused does not
-/// affect the others.
+/// Updates a source's instances of one service. Instances are accepted or rejected individually.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncInstances {
-    /// The term of the leader that accepted the stream of the source. The command is refused in
-    /// another term, because another stream may be active then.
+    /// The term in which the leader accepted the source's stream. The command is rejected in any
+    /// other term, because a newer stream may have taken over.
     pub term: u64,
-    /// The source.
+    /// The source name.
     pub source: SourceName,
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
     /// The new and changed instances, oldest first.
     pub put: Vec<SyncedInstance>,
     /// The instances to remove.
     pub remove: Vec<InstanceId>,
-    /// See [`KnownService`].
+    /// State that the source saved from a previous cluster, if any.
     pub known: Option<Box<KnownService>>,
-    /// The identity of the client. Empty without TLS.
+    /// The client's authenticated identity. Empty without TLS.
     pub identity: Identity,
-    /// The time of the request.
+    /// When the request was received.
     pub at: Timestamp,
 }
 
-/// Allows the instances of one namespace in a service, or denies and removes them.
+/// Allows or denies a namespace for a service. Denying it also removes its instances.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowSource {
-    /// The service. It need not exist.
+    /// The service, which doesn't have to exist yet.
     pub service: ServiceName,
-    /// The namespace.
+    /// The namespace to allow or deny.
     pub from: SourceNamespace,
     /// Whether to deny and remove the instances, instead of allowing them.
     pub deny: bool,
-    /// Author, reason and time.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }
 
@@ -89,8 +88,8 @@ pub struct AllowSource {
 pub struct RemoveSource {
     /// If set, only the instances of this namespace are removed.
     pub namespace: Option<Namespace>,
-    /// The source.
+    /// The source name.
     pub source: SourceName,
-    /// Author, reason and time.
+    /// Request metadata, such as the author and reason.
     pub change: Change,
 }

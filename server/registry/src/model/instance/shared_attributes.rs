@@ -1,4 +1,4 @@
-//! Attributes that many instances have in common. They are stored once.
+//! Deduplicates common instance attributes to save memory.
 
 use std::sync::Arc;
 
@@ -7,8 +7,7 @@ use crate::model::name::{GroupName, TlsIdentity, Zone};
 use crate::model::source::Origin;
 use crate::model::text::Identity;
 
-/// Attributes that are usually the same for all instances of a release in one
-/// zone.
+/// Attributes that are usually identical across a release's instances in one zone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SharedAttributes {
     pub(crate) ttl: Ttl,
@@ -19,15 +18,15 @@ pub(crate) struct SharedAttributes {
     pub(crate) tls_identity: Option<TlsIdentity>,
     pub(crate) may_take_address: bool,
     pub(crate) registered_by: Identity,
-    /// Where a synced instance comes from. `None` for an instance with a lease.
+    /// The origin of a synced instance, or `None` for a self-registered one.
     pub(crate) origin: Option<Arc<Origin>>,
 }
 
-/// All attributes of one instance.
+/// An instance's attributes, split into shared and per-instance parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Attributes {
     pub(crate) shared: Arc<SharedAttributes>,
-    /// The pairs that are not in `shared`, such as the name of a pod.
+    /// Metadata that isn't in `shared`, such as the Pod name.
     pub(crate) own_metadata: Metadata,
 }
 
@@ -48,7 +47,6 @@ impl SharedAttributes {
         }
     }
 
-    /// Whether all attributes but the metadata are equal.
     fn eq_ignoring_metadata(&self, other: &Self) -> bool {
         let Self {
             ttl,
@@ -76,7 +74,7 @@ impl SharedAttributes {
 // === impl Attributes ===
 
 impl Attributes {
-    /// The attributes of a new instance. They share as much as possible with one of `neighbors`.
+    /// Builds a new instance's attributes, reusing a neighbor's shared part if possible.
     pub(crate) fn sharing(mut attributes: SharedAttributes, neighbors: &[Arc<Instance>]) -> Self {
         for neighbor in neighbors {
             let shared = &neighbor.attributes.shared;
@@ -90,9 +88,9 @@ impl Attributes {
             }
         }
 
-        // No neighbor has attributes that fit, so new ones are stored. The metadata that this
-        // instance has in common with another one of its release is usually common to all of them.
-        // Only that part goes into the shared attributes, so that later instances can use them.
+        // No neighbor matched, so allocate a new shared part. To let later instances reuse it, only
+        // include metadata that another instance in the group also has, since those pairs are
+        // usually common to the whole group.
         let mut own_metadata = Metadata::default();
         if let Some(neighbor) = neighbors
             .iter()
@@ -113,7 +111,7 @@ impl Attributes {
         self.shared.metadata.union(&self.own_metadata)
     }
 
-    /// Whether the shared and the own part together equal `attributes`.
+    /// Returns whether the combined shared and per-instance parts equal `attributes`.
     pub(crate) fn matches(&self, attributes: &SharedAttributes) -> bool {
         self.shared.eq_ignoring_metadata(attributes) && self.metadata() == attributes.metadata
     }

@@ -6,13 +6,13 @@ use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Verb};
 use crate::model::rejection::percent;
 
-/// Why a step of a deploy is rejected.
+/// The reason a deploy step was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DeployRejection {
-    /// Another release is in the middle of its deploy.
+    /// Another release is still being deployed.
     #[error("the deploy of {service} {canary} hasn't finished. Nothing was changed")]
     OtherCanary {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The other release.
         canary: GroupName,
@@ -23,7 +23,7 @@ pub enum DeployRejection {
          this job may be out of date. Nothing was changed"
     )]
     AlreadyReplaced {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The replaced release.
         group: GroupName,
@@ -31,18 +31,18 @@ pub enum DeployRejection {
     /// An operator moved all traffic away from the release during its deploy.
     #[error("traffic was moved away from {service} {group} during its deploy. Nothing was changed")]
     Withdrawn {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The release.
         group: GroupName,
     },
-    /// A bake could only step back to a newer release.
+    /// The release can't be baked, because stepping back would shift traffic to a newer release.
     #[error(
         "{service} {group} can't be baked, because {newer} is a newer release. Either this job is \
          out of date, or a new build reused the name without starting as a canary"
     )]
     Superseded {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The release in the request.
         group: GroupName,
@@ -52,20 +52,20 @@ pub enum DeployRejection {
     /// A shift would send more traffic to a release whose latest bake hasn't passed.
     #[error("{service} {group} hasn't passed its latest bake ({state}). Nothing was changed")]
     BakeNotPassed {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The release.
         group: GroupName,
         /// The state of the bake.
         state: String,
     },
-    /// A teardown names a release that a running bake needs.
+    /// The teardown targets a release that a running bake depends on.
     #[error(
         "{service} {canary} is still being baked ({state}) and may need to roll back. Nothing was \
          changed"
     )]
     Baking {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The release being baked.
         canary: GroupName,
@@ -79,11 +79,11 @@ pub enum DeployRejection {
         percent(*weight)
     )]
     NotSwitched {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The release.
         group: GroupName,
-        /// Its share, in parts per 10,000.
+        /// The release's current share, in basis points.
         weight: u32,
     },
 }

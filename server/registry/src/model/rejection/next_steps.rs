@@ -1,11 +1,11 @@
-//! What an operator can do after each rejection.
+//! Suggested next steps for each rejection.
 
 use super::{Missing, Rejection, RollbackBlocked, RolloutRejection};
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Notice, Verb};
 
 impl Rejection {
-    /// The actions that may help. Empty if the text says all.
+    /// Returns the actions to suggest alongside the error message, if any.
     pub fn next_steps(&self) -> Vec<NextStep> {
         let step = match self {
             Self::Rollout(rejection) => return rejection.next_steps(),
@@ -21,12 +21,12 @@ impl Rejection {
 
             Self::Deploy(rejection) => rejection.next_step(),
             Self::NoOtherGroup { service, group, .. } => {
-                NextStep::new(format!("To give {group} all calls"), Verb::Switch)
+                NextStep::new(format!("To send all traffic to {group}"), Verb::Switch)
                     .service(service)
                     .target(group)
             }
             Self::GroupRetiring { service, group } => {
-                NextStep::new("A group of Pods can return", Verb::RetrySwitch)
+                NextStep::new("To cancel the teardown (Kubernetes Pods only)", Verb::RetrySwitch)
                     .service(service)
                     .target(group)
             }
@@ -37,22 +37,22 @@ impl Rejection {
                 NextStep::new("To list them", Verb::History).service(service)
             }
             Self::GroupGone { service, .. } => {
-                NextStep::new("Choose groups that exist", Verb::Shift).service(service)
+                NextStep::new("To route traffic to existing groups", Verb::Shift).service(service)
             }
             Self::Full {
                 verb: Some(verb), ..
-            } => NextStep::new("The command for that", *verb),
+            } => NextStep::new("Run", *verb),
             Self::InUse { service, .. } => {
-                NextStep::new("To end it", Verb::Teardown).service(service)
+                NextStep::new("To tear it down", Verb::Teardown).service(service)
             }
             Self::NamespaceNotAllowed { service, from } => NextStep::new(
-                "If they are the same service, an operator can run",
+                "If they belong to this service, an operator can run",
                 Verb::AllowSource,
             )
             .service(service)
             .target(from),
             Self::ClusterVersion { .. } => {
-                NextStep::new("To see their releases", Verb::ClusterStatus)
+                NextStep::new("To see each replica's version", Verb::ClusterStatus)
             }
             _ => return Vec::new(),
         };
@@ -86,11 +86,11 @@ impl RollbackBlocked {
     fn next_step(&self) -> Option<NextStep> {
         match self {
             Self::GroupsGone { service, .. } => {
-                let purpose = "To use a release again, start its instances, then";
+                let purpose = "To bring a release back, start its instances and run";
                 Some(NextStep::new(purpose, Verb::Switch).service(service))
             }
             Self::NewerRelease { service, group, .. } => Some(
-                NextStep::new(format!("If {group} is the bad one"), Verb::Rollback)
+                NextStep::new(format!("If {group} is the faulty release"), Verb::Rollback)
                     .service(service)
                     .target(group),
             ),
@@ -105,13 +105,13 @@ impl RolloutRejection {
             NextStep::new(purpose, verb).service(service)
         };
         let roll_back = |service, group: &GroupName| {
-            step(&format!("To take {group} back"), Verb::Rollback, service).target(group)
+            step(&format!("To roll back {group}"), Verb::Rollback, service).target(group)
         };
 
         match self {
             Self::Live { service, canary } => vec![
-                step("To go on faster", Verb::Promote, service).target(canary),
-                step("To go back", Verb::Abort, service).target(canary),
+                step("To advance to the next step", Verb::Promote, service).target(canary),
+                step("To roll back", Verb::Abort, service).target(canary),
             ],
             Self::Other { service, canary } => {
                 vec![step("To wait for it", Verb::AwaitRollout, service).target(canary)]
@@ -121,23 +121,23 @@ impl RolloutRejection {
                 service, requested, ..
             } => vec![roll_back(service, requested)],
             Self::NoneLive { service, .. } => {
-                vec![step("To take a release back", Verb::Rollback, service)]
+                vec![step("To roll back a release", Verb::Rollback, service)]
             }
             Self::HasAllTraffic { service, .. } => {
                 vec![step("To list the groups", Verb::Status, service)]
             }
             Self::HasNoTraffic { service, group } => {
-                vec![step("To give it calls", Verb::Canary, service).target(group)]
+                vec![step("To send it traffic", Verb::Canary, service).target(group)]
             }
             Self::UnderAnalysis(service) => {
                 vec![step("To see its verdict", Verb::RolloutStatus, service)]
             }
             Self::NewerControl { service, .. } => {
-                let purpose = "First give all calls to the release that works";
+                let purpose = "First, switch all traffic to the healthy release";
                 vec![step(purpose, Verb::Switch, service)]
             }
             Self::NoRollout(service) => vec![
-                step("To take a release back", Verb::Rollback, service),
+                step("To roll back a release", Verb::Rollback, service),
                 step("To start a rollout", Verb::StartRollout, service),
             ],
             Self::Unknown(_) | Self::Changed => {

@@ -1,4 +1,4 @@
-//! Rejections that concern rollouts.
+//! Rollout-related rejections.
 
 use thiserror::Error;
 
@@ -7,91 +7,89 @@ use crate::model::notice::NextStep;
 use crate::model::rejection::RejectionKind;
 use crate::model::revision::Revision;
 
-/// Why a rollout refuses a command, or a command about a rollout is refused.
+/// The reason a command conflicts with a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RolloutRejection {
-    /// A live rollout decides about the weights of the service, and needs its controls.
-    #[error("service {service} has a live rollout of {canary}. Nothing was changed")]
+    /// The command would change weights or tear down groups that a live rollout depends on.
+    #[error("a rollout of {service} {canary} is in progress. Nothing was changed")]
     Live {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The canary of the live rollout.
+        /// The live rollout's canary.
         canary: GroupName,
     },
-    /// A new rollout names a service that has another live rollout.
-    #[error("service {service} has another live rollout, of {canary}. Nothing was changed")]
+    /// A rollout can't start because the service already has one in progress.
+    #[error("another rollout is already in progress for {service} {canary}. Nothing was changed")]
     Other {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The canary of the live rollout.
+        /// The live rollout's canary.
         canary: GroupName,
     },
-    /// A rollback would give the canary of a live rollout more calls.
+    /// The rollback would send more traffic to a live rollout's canary.
     #[error(
-        "this would give {canary} of service {service} more calls, and end its rollout. Nothing was \
+        "this would send more traffic to {service} {canary} and end its rollout. Nothing was \
          changed"
     )]
     RaisesCanary {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The canary of the live rollout.
+        /// The live rollout's canary.
         canary: GroupName,
     },
-    /// The request names a group that is not the canary.
+    /// The requested group isn't the rollout's canary.
     #[error(
-        "the canary of the newest rollout of service {service} is {canary}, not {requested}. Nothing \
-         was changed"
+        "the latest rollout of {service} is for {canary}, not {requested}. Nothing was changed"
     )]
     OtherCanary {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The canary of the newest rollout.
+        /// The latest rollout's canary.
         canary: GroupName,
         /// The group in the request.
         requested: GroupName,
     },
-    /// An abort names no release, and the newest rollout has ended.
+    /// An abort didn't specify a release, and the latest rollout has already ended.
     #[error(
-        "service {service} has no live rollout: that of {canary} has ended. Nothing was changed, \
-         and the weights are {weights}"
+        "{service} has no rollout in progress; the rollout of {canary} has already ended. The \
+         weights remain {weights}"
     )]
     NoneLive {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The canary of the newest rollout.
+        /// The latest rollout's canary.
         canary: GroupName,
         /// The current weights.
         weights: String,
     },
-    /// The canary has no control.
+    /// The group already receives all traffic, so there is no control.
     #[error(
-        "group {group} of service {service} has all calls already, so there is nothing to roll \
-         out"
+        "{service} {group} already receives all traffic, so there is nothing to roll out"
     )]
     HasAllTraffic {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
     },
-    /// The canary of a bake has no weight.
+    /// The group to bake receives no traffic.
     #[error("{service} {group} receives no traffic, so there is nothing to bake")]
     HasNoTraffic {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The group.
+        /// The group name.
         group: GroupName,
     },
-    /// A bake names a service that a rollout judges.
-    #[error("a rollout is already analyzing {0}, so it needs no bake")]
+    /// A bake was requested for a service that a rollout is already analyzing.
+    #[error("a rollout is already analyzing {0}, so there is no need to bake it")]
     UnderAnalysis(ServiceName),
-    /// The canary shares the calls with a newer release.
+    /// The canary shares traffic with a newer release.
     #[error(
-        "{newer} is a newer release of service {service}, and stepping back from {group} \
-         would send it more traffic. Nothing was changed"
+        "cannot roll out {service} {group}: stepping back would send more traffic to {newer}, \
+         which is a newer release"
     )]
     NewerControl {
-        /// The service.
+        /// The service name.
         service: ServiceName,
         /// The group in the request.
         group: GroupName,
@@ -101,28 +99,28 @@ pub enum RolloutRejection {
     /// The service has no rollout.
     #[error("service {0} has no rollout")]
     NoRollout(ServiceName),
-    /// No rollout has the id.
-    #[error("there is no rollout {0}")]
+    /// No rollout with this ID exists.
+    #[error("rollout {0} not found")]
     Unknown(Revision),
-    /// The action is not possible in the state of the rollout.
-    #[error("the rollout of {canary} in service {service} is {state}. Nothing was changed")]
+    /// The action isn't allowed in the rollout's current state.
+    #[error("the rollout of {service} {canary} is {state}. Nothing was changed")]
     WrongState {
-        /// The service.
+        /// The service name.
         service: ServiceName,
-        /// The canary of the rollout.
+        /// The rollout's canary.
         canary: GroupName,
-        /// The state.
+        /// The rollout's current state.
         state: String,
         /// What the operator can do instead.
         next_step: Box<NextStep>,
     },
-    /// The rollout is not in the state that the command was decided for.
+    /// The rollout changed after the command was issued.
     #[error("the rollout has changed since this request was made. Nothing was changed")]
     Changed,
-    /// A release that has all traffic can't step back.
+    /// The rollout can't step back from 100% because its control is unavailable.
     #[error("the previous release has no instances, or the service's fallback policy is `none`")]
     ControlUnavailable,
-    /// A group has too little ready capacity for the next step.
+    /// A group doesn't have enough ready capacity for the next step.
     #[error("{0}")]
     NotReady(String),
 }

@@ -1,46 +1,45 @@
-//! The rejection of a change that gives a group more calls than its instances can take.
+//! The error returned by the capacity guard.
 
 use std::fmt;
 
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::rejection::percent;
 
-/// A group that is not ready for its weight.
+/// Describes a group that lacks the ready instances or capacity for its weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TooFewReady {
-    /// The service.
+    /// The service name.
     pub service: ServiceName,
-    /// The group.
+    /// The group name.
     pub group: GroupName,
-    /// The weight that the group has or would get, in parts per 10,000.
+    /// The group's current or requested weight, in basis points.
     pub weight: u32,
     /// The number of instances in the group.
     pub instances: u32,
     /// The number of ready instances in the group.
     pub ready: u32,
-    /// The capacity of the ready instances.
+    /// Total capacity of the ready instances.
     pub ready_capacity: u64,
-    /// What the group needs for this weight.
+    /// The requirement that the group doesn't meet.
     pub needed: Requirement,
 }
 
-/// What a group needs for its weight.
+/// What a group needs in order to serve its share of traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// A number of ready instances.
+    /// A minimum number of ready instances.
     Instances(u32),
-    /// Ready capacity: the group's share of the capacity that carries the
-    /// traffic now.
+    /// A proportional share of the capacity that currently serves the traffic.
     Capacity {
         /// The ready capacity that the group needs.
         needed: u64,
-        /// The capacity that carries the traffic now.
+        /// The capacity that currently serves the traffic.
         serving_capacity: u64,
     },
 }
 
 impl TooFewReady {
-    /// Whether the group has three quarters of the capacity that it needs.
+    /// Returns whether the group has at least 75% of the required capacity.
     pub(crate) fn is_within_tolerance(&self) -> bool {
         match self.needed {
             Requirement::Capacity { needed, .. } => self.ready_capacity >= needed - needed / 4,
@@ -53,9 +52,9 @@ impl fmt::Display for TooFewReady {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "group {} of service {} is not ready for {}% of the calls: {} of its {} instances {} ready, with capacity {}, ",
-            self.group,
+            "{} {} is not ready for {}% of traffic: {} of {} instances {} ready (capacity {}), ",
             self.service,
+            self.group,
             percent(self.weight),
             self.ready,
             self.instances,
@@ -63,13 +62,14 @@ impl fmt::Display for TooFewReady {
             self.ready_capacity,
         )?;
         match self.needed {
-            Requirement::Instances(needed) => write!(f, "and at least {needed} must be ready"),
+            Requirement::Instances(needed) => write!(f, "but at least {needed} must be ready"),
             Requirement::Capacity {
                 needed,
                 serving_capacity,
             } => write!(
                 f,
-                "and it needs capacity {needed} (capacity {serving_capacity} gets the calls now)"
+                "but it needs capacity {needed} (the current serving capacity is \
+                 {serving_capacity})"
             ),
         }
     }

@@ -1,44 +1,45 @@
-//! The changes of a rollout that a webhook receives. They are replicated, so that a new leader
-//! sends those that the old one has not.
+//! Webhook notifications for rollouts.
+//!
+//! The queue is replicated so that a new leader can deliver whatever its predecessor didn't.
 
 use crate::model::revision::Revision;
 use crate::model::timestamp::Timestamp;
 
-/// One change of a rollout.
+/// A rollout event awaiting delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notification {
-    /// The revision of the change. It is unique within the rollout.
+    /// The revision of the event, unique within the rollout.
     pub revision: Revision,
-    /// The time of the change.
+    /// When the event occurred.
     pub at: Timestamp,
-    /// What has happened.
+    /// The event type.
     pub kind: NotificationKind,
-    /// The share of the step, in parts per 10,000.
+    /// The canary's share at the time, in basis points.
     pub share: u32,
-    /// The reason. May be empty.
+    /// An explanation of the event. May be empty.
     pub message: String,
 }
 
-/// What has happened to a rollout.
+/// The type of a rollout event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotificationKind {
     /// The rollout has started.
     Started,
-    /// The rollout has returned to an earlier step.
+    /// The rollout stepped back to a lower share.
     SteppedBack,
     /// The rollout is held.
     Held,
-    /// The canaries have lost all calls.
+    /// The canaries were rolled back.
     RolledBack,
-    /// The canaries have got all calls.
+    /// The canaries reached 100% of traffic.
     Completed,
-    /// A control is worse than its canary, so a rollback may do harm.
+    /// A control is performing worse than its canary, so rolling back could be harmful.
     ControlDegraded,
-    /// The rollout is paused, and waits for an operator.
+    /// The rollout is paused until an operator resumes it.
     Paused,
-    /// An operator has changed the weights, which has ended the rollout.
+    /// An operator ended the rollout by changing the weights.
     TakenOver,
-    /// A canary is worse than its control, but the rollout may not or cannot roll it back.
+    /// A canary is performing worse than its control, but rollback is disabled or impossible.
     CanaryDegraded,
     /// A bake has passed.
     Passed,

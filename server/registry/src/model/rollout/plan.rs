@@ -1,4 +1,4 @@
-//! The steps of a rollout and its options, with their defaults and bounds.
+//! Rollout plans, including their defaults and validation.
 
 use crate::model::rejection::percent;
 use crate::model::route::WHOLE;
@@ -8,79 +8,81 @@ const STEPS_MAX: usize = 20;
 const QUERIES_MAX: usize = 8;
 const DAY_SECONDS: u32 = 24 * 60 * 60;
 
-/// The longest time of a step, of the bake and of a check, in days.
+/// Maximum duration of a step, bake or check.
 const STEP_DAYS_MAX: u32 = 1;
-/// The longest time from the end of a rollout to the teardown of its controls, in days.
+/// Maximum delay between completing a rollout and tearing down its controls.
 const TEARDOWN_DELAY_DAYS_MAX: u32 = 30;
 
-/// The highest share of the bake. Above it, instances of the canary have more load than those of
-/// the control, so their latencies cannot be compared.
+/// Maximum share for the bake step. Beyond this, canary instances are more heavily loaded than
+/// control instances, so their latencies aren't comparable.
 const BAKE_SHARE_MAX: u32 = WHOLE / 2;
 
 /// How many intervals the shortest analysis window spans.
 const BAKE_INTERVALS_MIN: u32 = 12;
 
-/// How a rollout moves, and how it is judged.
+/// A rollout's steps and canary analysis settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The share of the canaries in each step, in parts per 10,000: 1 to 20 rising numbers.
+    /// The canary share at each step, in basis points. Must be 1 to 20 strictly increasing values.
     pub steps: Vec<u32>,
-    /// The minimum time of each step before the bake. Later steps take twice as long.
+    /// Minimum duration of each step before the bake step. Steps after it take twice as long.
     pub step_seconds: u32,
-    /// The minimum time of the bake: the last step of at most 50 %.
+    /// Minimum duration of the bake step, which is the last step at or below 50%.
     pub bake_seconds: u32,
-    /// The shares of the steps after which the rollout pauses.
+    /// The steps to pause after, identified by their shares.
     pub pause_at: Vec<u32>,
-    /// Whether the rollout pauses after each step for the check of a deploy job.
+    /// Whether to pause after each step so that a deploy job can run its check.
     pub pause_for_checks: bool,
-    /// The time limit of a deploy job's check.
+    /// Timeout for a deploy job's check.
     pub check_timeout_seconds: u32,
-    /// Changes of the thresholds of signals, such as `latency=1.5x`.
+    /// Signal threshold overrides, such as `latency=1.5x`.
     pub thresholds: Vec<String>,
-    /// What happens if a step has not passed in time.
+    /// What to do if a step doesn't pass in time.
     pub if_held: IfHeld,
-    /// What happens if too few calls are reported.
+    /// What to do if too few requests are reported.
     pub if_no_data: IfNoData,
-    /// Whether a bad canary is held instead of rolled back.
+    /// Whether to hold the rollout instead of rolling back a failing canary.
     pub report_only: bool,
-    /// The signals that do not count, or single methods of them, such as `success-rate:GET /items`.
+    /// Signals to ignore, either entirely or for one method, as in `success-rate:GET /items`.
     pub ignore: Vec<String>,
-    /// Selectors of the instances' counters, each after `must-not-rise=` or `must-not-fall=`.
+    /// Instance counter selectors, each prefixed with `must-not-rise=` or `must-not-fall=`.
     pub counters: Vec<String>,
-    /// The names of the operator's PromQL queries whose results the analysis compares.
+    /// Names of operator-defined PromQL queries to include in the analysis.
     pub queries: Vec<String>,
-    /// Whether the service may get calls that ignore the weights.
+    /// Whether to tolerate traffic that bypasses the weights.
     pub allow_bypass: bool,
-    /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
+    /// How long to wait after completion before tearing down the controls, or `None` to keep them.
     pub teardown_after_seconds: Option<u32>,
     /// Whether the rollout starts at the canary's current share and never goes above it. That share
     /// becomes the last of the `steps`, may be 100%, and lasts for `bake_seconds`.
     pub is_bake: bool,
 }
 
-/// What happens if a step has not passed in time.
+/// What to do if a step doesn't pass in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfHeld {
-    /// The rollout is held.
+    /// Hold the rollout.
     Hold,
-    /// The rollout is rolled back.
+    /// Roll the canary back.
     RollBack,
 }
 
-/// What happens if too few calls were reported when the time of a step is over.
+/// What to do if too few requests have been reported by the end of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfNoData {
-    /// The step waits.
+    /// Keep waiting for data.
     Hold,
-    /// The step passes.
+    /// Treat the step as passed.
     Continue,
 }
 
 impl Default for Plan {
-    /// Each default step is at most 5 times the one before. A bad release is found in the first
-    /// step that has enough calls for a verdict. The step before had too few, so this step cannot
-    /// have many more than are needed. A bad release therefore fails about as many calls at any
-    /// rate of calls. The step at 90 % finds releases that fail only under full load.
+    /// Returns a plan in which each step is at most 5 times the previous one.
+    ///
+    /// A bad release is caught at the first step with enough traffic for a verdict. Limiting the
+    /// growth keeps that step from seeing far more requests than necessary, so the number of failed
+    /// requests is roughly independent of the service's request rate. The 90% step catches releases
+    /// that only fail under full load.
     fn default() -> Self {
         Self {
             steps: vec![100, 500, 2_500, 5_000, 9_000],
@@ -104,12 +106,12 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// The share of a step, in parts per 10,000. 10,000 after the last step.
+    /// Returns the share at `step` in basis points, or 10,000 past the last step.
     pub fn share(&self, step: u32) -> u32 {
         self.steps.get(step as usize).copied().unwrap_or(WHOLE)
     }
 
-    /// The index of the bake, which is the last step of at most 50 %. 0 if there is no such step.
+    /// Returns the index of the last step at or below 50%, or 0 if there is none.
     pub fn bake_step(&self) -> u32 {
         let bake = self
             .steps
@@ -118,26 +120,26 @@ impl Plan {
         bake.unwrap_or_default() as u32
     }
 
-    /// The plan for a bake that starts at `share`, with the lower steps left to step back through.
+    /// Returns the plan for a bake that starts at `share`, keeping lower steps to step back to.
     pub(crate) fn starting_at(&self, share: u32) -> Self {
         let mut plan = self.clone();
         plan.steps.retain(|step| *step < share);
         plan.steps.push(share);
 
-        // The step time also caps the analysis interval, which a short bake needs to shrink.
+        // A short bake needs a shorter analysis interval, and the interval is capped by the step
+        // time.
         if plan.bake_seconds < plan.step_seconds {
             plan.step_seconds = (plan.bake_seconds / BAKE_INTERVALS_MIN).max(1);
         }
         plan
     }
 
-    /// Whether passing a bake with this plan also satisfies a request for `requested`: the analysis
-    /// is the same, and lasts at least as long.
+    /// Returns whether this plan runs the same analysis as `requested`, for at least as long.
     pub fn covers(&self, requested: &Self) -> bool {
         self.bake_seconds >= requested.bake_seconds && self.has_same_signals(requested)
     }
 
-    /// Whether both plans apply the same signals and thresholds.
+    /// Returns whether both plans use the same signals and thresholds.
     pub(crate) fn has_same_signals(&self, other: &Self) -> bool {
         let Self {
             steps: _,
@@ -166,10 +168,11 @@ impl Plan {
             && self.allow_bypass == *allow_bypass
     }
 
-    /// Checks the bounds.
+    /// Validates the plan.
     ///
     /// # Errors
-    /// The first field that breaks a rule.
+    ///
+    /// Returns an error for the first invalid field.
     pub fn check(&self) -> Result<(), Invalid> {
         self.check_steps()?;
         self.check_pauses()?;
@@ -193,7 +196,7 @@ impl Plan {
             let is_duplicate = self.pause_at[..index].contains(share);
             if is_duplicate || !self.steps.contains(share) {
                 let rule = format!(
-                    "must name each of these steps at most once: {}",
+                    "must list rollout steps ({}) without duplicates",
                     self.format_steps()
                 );
                 return Err(Invalid::new("pause_at", format_percent(*share), rule));
@@ -206,17 +209,17 @@ impl Plan {
         let steps = &self.steps;
         if !(1..=STEPS_MAX).contains(&steps.len()) {
             let value = format_args!("{} steps", steps.len());
-            return Err(Invalid::new("steps", value, "must be 1 to 20 steps"));
+            return Err(Invalid::new("steps", value, "must contain 1 to 20 steps"));
         }
 
         // A bake after the switch has 100% as its last step.
         let share_max = if self.is_bake { WHOLE } else { WHOLE - 1 };
         let rule = if !steps.iter().all(|share| (1..=share_max).contains(share)) {
-            "must be above 0% and below 100%: the canary gets all calls after the last step"
+            "must be above 0% and below 100% (the final step to 100% is implicit)"
         } else if !steps.is_sorted_by(|earlier, later| earlier < later) {
-            "must rise"
+            "must be strictly increasing"
         } else if self.share(0) > BAKE_SHARE_MAX {
-            "must have a step of at most 50%, in which the releases are compared"
+            "must include a step at or below 50% for comparing the releases"
         } else {
             return Ok(());
         };
@@ -233,11 +236,11 @@ fn format_percent(share: u32) -> String {
     format!("{}%", percent(share))
 }
 
-/// Checks that a time is at least 1 second and at most `days_max` days.
+/// Checks that a duration is between 1 second and `days_max` days.
 fn check_duration(field: &str, seconds: u32, days_max: u32) -> Result<(), Invalid> {
     if (1..=days_max * DAY_SECONDS).contains(&seconds) {
         return Ok(());
     }
-    let rule = format!("must be 1 s to {} h", days_max * 24);
+    let rule = format!("must be between 1 s and {} h", days_max * 24);
     Err(Invalid::new(field, format_args!("{seconds} s"), rule))
 }

@@ -1,25 +1,25 @@
-//! The instances of a rollout that ended without a drain.
+//! Unexpected instance exits recorded during a rollout.
 
 use crate::model::name::InstanceId;
 use crate::model::timestamp::Timestamp;
 
-/// The end of a program.
+/// A process exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exit {
-    /// The time of the end.
+    /// When the process exited.
     pub at: Timestamp,
-    /// The exit code. After a signal, this is 128 plus the number of the signal. `None` if no
-    /// supervisor has reported the end.
+    /// The exit code, or 128 plus the signal number if the process was killed. `None` if no
+    /// supervisor reported the exit.
     pub code: Option<u32>,
 }
 
-/// An instance that ended without a drain. It need not have returned.
+/// An instance that exited without draining, whether or not it has come back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restart {
-    /// The instance.
+    /// The instance ID.
     pub instance: InstanceId,
-    /// Whether the instance belongs to the canary, and not to a control.
+    /// Whether the instance belongs to the canary rather than a control.
     pub is_canary: bool,
-    /// When and how the instance ended.
+    /// When and how the instance exited.
     pub exit: Exit,
 }

@@ -1,8 +1,8 @@
-//! Tells a replaced release from a new build that reuses its name.
+//! Distinguishes a replaced release from a new build that reuses its name.
 //!
-//! The registry can't distinguish a restart from a new build, so each question here takes the
-//! cautious side: one original process makes a redeploy suspect, and one new process makes an
-//! automatic teardown unsafe.
+//! A restart looks the same as a new build, so these checks are conservative. A single original
+//! process is enough to block a redeploy, and a single new process is enough to block an automatic
+//! teardown.
 
 use crate::model::group::{Group, GroupState};
 use crate::model::instance::Status;
@@ -11,7 +11,7 @@ use crate::model::revision::Revision;
 use crate::model::service::Service;
 
 impl Service {
-    /// Whether a group was replaced, and still runs a process from when it served traffic.
+    /// Returns whether a group was replaced but still has a process from when it served traffic.
     pub(crate) fn runs_replaced_release(&self, group: &Group) -> bool {
         // A killed process stays registered as SUSPECT for a while, alongside its successor.
         self.group_state(&group.name) == Some(GroupState::Standby)
@@ -22,19 +22,20 @@ impl Service {
             })
     }
 
-    /// Whether a self-registered process has started in a group since it lost its traffic. Pods
-    /// don't count, because a teardown doesn't stop them.
+    /// Returns whether a self-registered process has started since the group lost its traffic.
+    ///
+    /// Pods don't count, because a teardown doesn't stop them.
     pub fn may_run_new_build(&self, group: &Group) -> bool {
         self.has_process_since(&group.name, group.idle_since)
     }
 
-    /// Whether a group has a self-registered process that started after `revision`.
+    /// Returns whether a group has a self-registered process that started after `revision`.
     pub(crate) fn has_process_since(&self, group: &GroupName, revision: Revision) -> bool {
         self.leased_instances()
             .any(|instance| instance.group() == group && instance.address_since() > revision)
     }
 
-    /// The older releases that `successor` took its traffic from and that still exist.
+    /// Returns the older releases that `successor` replaced, if they still exist.
     pub(crate) fn predecessors<'a>(
         &'a self,
         successor: &'a GroupName,
@@ -44,7 +45,7 @@ impl Service {
             .filter(|group| group.release_number <= self.release_number(successor))
     }
 
-    /// A group that has weight and is a newer release than `group`.
+    /// Returns an active group that is a newer release than `group`, if any.
     pub(crate) fn newer_active_release(&self, group: &GroupName) -> Option<&GroupName> {
         let mut weighted = self.route()?.weights.iter().map(|(name, _)| name);
         weighted.find(|name| self.release_number(name) > self.release_number(group))

@@ -1,5 +1,7 @@
-//! Records the last change that raised each group's weight from 0. Rollbacks need this change even
-//! after the history has dropped it.
+//! Tracks the point that each group rolls back to.
+//!
+//! A *raise* is a change that increases a group's weight from 0. Each group keeps its last raise,
+//! so that it can be rolled back even after that change has aged out of the history.
 
 use std::sync::Arc;
 
@@ -12,26 +14,26 @@ use crate::model::service::Service;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LastRaise {
     pub(crate) change: Arc<RouteChange>,
-    /// Whether all groups that the change raised had traffic before. The change
-    /// may have replaced a bad release with them. Then a rollback would bring
-    /// the bad release back.
+    /// Whether the change only moved traffic back to previous releases. The operator may have been
+    /// escaping a bad release, which undoing the change would restore.
     pub(crate) is_return: bool,
-    /// The change that took the last traffic from these groups. `None` while one of them has
-    /// traffic.
+    /// The change that returned all of the raised groups to 0, or `None` while any has weight.
     pub(crate) undone_by: Option<Arc<RouteChange>>,
 }
 
-/// Facts about the groups whose weight a change raises from 0.
+/// A summary of the groups that a change raises from 0.
 #[derive(Default)]
 struct RaisedGroups {
     /// Whether one of the raised groups counts as a new release.
     has_new: bool,
-    /// Whether the change is a rollback, and gives weight to a group that was rolled back.
+    /// Whether the change is a rollback that restores a previously rolled-back group.
     undoes_rollback: bool,
 }
 
 impl Service {
-    /// The groups that had weight when `group` last got its weight. A rollback returns to them.
+    /// Returns the groups that were active just before `group` was last raised from 0.
+    ///
+    /// These are the groups that a rollback restores.
     pub fn replaced_by(&self, group: &GroupName) -> impl Iterator<Item = &GroupName> + use<'_> {
         let raise = self.group(group).and_then(|group| group.raise.as_ref());
         let before = raise.and_then(|raise| raise.before.as_ref());
@@ -40,31 +42,31 @@ impl Service {
             .flat_map(|route| route.weights.iter().map(|(name, _)| name))
     }
 
-    /// Whether the first group is an older release than the second one.
+    /// Returns whether `group` is an older release than `other`.
     pub fn is_older(&self, group: &GroupName, other: &GroupName) -> bool {
         let number = |name| self.group(name).map(|group| group.release_number);
         self.group(group).is_some_and(|group| group.had_weight) && number(group) < number(other)
     }
 
-    /// The last change of the weights. `None` if the history has none.
+    /// Returns the most recent weight change in the history, if any.
     pub fn last_weight_change(&self) -> Option<&Arc<RouteChange>> {
         self.history().find(|change| change.changes_weights())
     }
 
-    /// The number for a release that is newer than all others.
+    /// Returns a release number higher than any existing group's.
     pub(crate) fn next_release_number(&self) -> u64 {
         let newest = self.groups().map(|group| group.release_number).max();
         newest.unwrap_or(0).saturating_add(1)
     }
 
-    /// The groups with weight, from the oldest release to the newest.
+    /// Returns the weighted groups, oldest release first.
     pub(crate) fn release_order(&self, route: &Route) -> Vec<GroupName> {
         let mut groups: Vec<GroupName> = route.bucket_order.iter().rev().cloned().collect();
         groups.sort_by_key(|name| self.group(name).map(|group| group.release_number));
         groups
     }
 
-    /// Records what later rollbacks need to know about a change of the route.
+    /// Updates the rollback bookkeeping for a route change.
     pub(crate) fn record_raise(&mut self, change: &Arc<RouteChange>) {
         let raised = self.record_raised_groups(change);
         self.record_emptied_groups(change, &raised);
@@ -77,8 +79,8 @@ impl Service {
                 undone_by: None,
             });
         } else if let Some(last) = &mut self.last_raise {
-            // The last raise is undone while none of its groups has weight. The first change that
-            // led to this state stays recorded.
+            // A raise counts as undone while none of its groups has weight. Keep pointing at the
+            // change that first undid it.
             let has_no_weight = |name| change.after.weights.get(name) == 0;
             let undone_by = last.undone_by.take().unwrap_or_else(|| Arc::clone(change));
             last.undone_by = last.change.raised().all(has_no_weight).then_some(undone_by);
@@ -96,7 +98,7 @@ impl Service {
             .filter_map(|(name, _)| Some(self.groups.get(name)?.created))
             .min();
 
-        // While traffic is split, the groups together may have more capacity than it needs.
+        // While traffic is split, the groups' combined capacity may be more than the load needs.
         let weights_before = change.before.iter().flat_map(|route| route.weights.iter());
         let serving: u64 = weights_before
             .map(|(name, _)| self.ready_capacity(name))
@@ -109,8 +111,8 @@ impl Service {
                 continue;
             };
 
-            // An operator may return from a bad release to an older one, even if the older one was
-            // taken back in the meantime.
+            // Moving back to an older release that was once replaced normally isn't a new deploy,
+            // even if that release has also been reverted since.
             let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
             let is_known_good = group.was_replaced && is_older;
             // A canary is always a new release, even under a name that was used before.
@@ -133,11 +135,12 @@ impl Service {
         raised
     }
 
-    /// Records for each group that loses all its weight whether it was undone or replaced.
+    /// Marks each group whose weight drops to 0 as either undone or replaced.
     fn record_emptied_groups(&mut self, change: &RouteChange, raised: &RaisedGroups) {
         let is_rollback = match change.kind {
             ChangeKind::Rollback => !raised.undoes_rollback,
-            // Short of 100%, a canary only empties the canary that it replaces.
+            // If a canary below 100% drops a group to 0, that group is the previous canary being
+            // rolled back.
             ChangeKind::Canary => change.after.weights.only().is_none(),
             _ => false,
         };
@@ -155,8 +158,7 @@ impl Service {
         }
     }
 
-    /// Records for each group that keeps weight whether the change was a decision about the other
-    /// groups.
+    /// Sets `were_others_changed` on each active group if the change rebalanced the other groups.
     fn record_other_group_changes(&mut self, change: &RouteChange) {
         let Some(before) = &change.before else {
             return;
@@ -164,9 +166,8 @@ impl Service {
 
         let after = &change.after.weights;
         for (name, weight) in after.iter() {
-            // A change that only sets the share of this group scales the other groups in
-            // proportion. Any other result means that the change has also decided about the other
-            // groups.
+            // Changing only this group's share would scale the others proportionally, so any other
+            // result means that they were rebalanced deliberately.
             let share = BasisPoints::new(weight).ok();
             let scaled = share.and_then(|share| before.weights.with_share(name, share));
             if before.weights.get(name) > 0

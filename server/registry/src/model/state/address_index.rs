@@ -1,21 +1,20 @@
-//! An index of registrations by address. It finds instances whose address another process
-//! registered later.
+//! Indexes registrations by address to detect address reuse.
 //!
-//! An address belongs to the process that registered it last. A process that
-//! only registers again after it lost its lease does not take the address.
-//! Instances that other processes registered there earlier must send a
-//! keepalive soon: see [`AddressReused`](crate::event::Event::AddressReused). They are removed when
-//! they become SUSPECT. Instances that send keepalives stay, and [`Registry::address_conflicts`]
-//! lists them.
+//! An address belongs to the process that registered it most recently, not counting re-registration
+//! after a lost lease. Older instances at that address must send a keepalive soon (see
+//! [`AddressReused`](crate::event::Event::AddressReused)), and are removed as soon as they become
+//! SUSPECT. If they keep sending keepalives, they stay registered and are reported by
+//! [`Registry::address_conflicts`].
 //!
-//! A service must not end the instances of another one by registering their addresses:
-//! - An instance that serves TLS loses its address only to its own identity. Callers verify the
-//!   identity, so a call cannot reach another service.
-//! - Other instances lose it only to their own service, or to a client that may take it: see
+//! Two rules keep a service from evicting another's instances by registering their addresses:
+//!
+//! - A TLS instance can only be displaced by one with the same identity. This is safe because
+//!   callers verify the identity, so their requests can't reach the wrong service.
+//! - A plaintext instance can only be displaced by its own service, or by a registration with
 //!   [`InstanceSpec::may_take_address`](crate::model::instance::InstanceSpec::may_take_address).
 //!
-//! Where these rules keep both registrations, an operator must decide: see
-//! [`Registry::unproven_claims`].
+//! When these rules leave both registrations in place, [`Registry::unproven_claims`] reports them
+//! for an operator to resolve.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,44 +27,44 @@ use crate::model::revision::Revision;
 use crate::model::service::Service;
 use crate::model::state::Registry;
 
-/// One registration of an address. Ordered by address, then from old to new.
+/// An instance's claim to an address. Sorts by address, then oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
     address: Address,
     /// See [`Instance::address_since`].
     since: Revision,
-    /// The service and the instance. `None` in the bounds of a range.
+    /// The claiming instance, or `None` if this value is only a range bound.
     holder: Option<(ServiceName, InstanceId)>,
 }
 
-/// All registrations, ordered by address. Derived from the services.
+/// All self-registered instances, sorted by address. Rebuilt when a snapshot is loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddressIndex(OrdSet<Claim>);
 
-/// An address that several processes have registered, all of which send
-/// keepalives.
+/// An address registered by multiple processes that are all still sending keepalives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressConflict {
-    /// The address.
+    /// The contested address.
     pub address: Address,
     /// The instances at this address with their services, oldest registration
     /// first.
     pub instances: Vec<(ServiceName, Arc<Instance>)>,
 }
 
-/// A registration that did not take its address from an earlier one of another service, because it
-/// had no proof.
+/// A registration that couldn't prove it owns its address, and so didn't displace another service's
+/// instance there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnprovenClaim {
-    /// The earlier instance, with its service. This instance is SUSPECT, or has no proof either.
+    /// The earlier instance and its service. It's either SUSPECT or also lacks proof of ownership.
     pub earlier: (ServiceName, Arc<Instance>),
-    /// The later instance, with its service. It is not SUSPECT.
+    /// The later instance and its service. It's never SUSPECT.
     pub later: (ServiceName, Arc<Instance>),
 }
 
 impl AddressConflict {
-    /// The instance that has the address, with its service. A later instance has the address only
-    /// if it may take it from the earlier holder.
+    /// Returns the instance that owns the address, and its service.
+    ///
+    /// A later registration only becomes the owner if it's allowed to displace the previous one.
     pub fn holder(&self) -> Option<&(ServiceName, Arc<Instance>)> {
         self.instances.iter().reduce(|holder, later| {
             if takes_address((&later.0, &later.1), (&holder.0, &holder.1)) {
@@ -86,7 +85,7 @@ impl Claim {
         }
     }
 
-    /// Comes before all registrations of the address at revision `since` or later.
+    /// Returns a range bound that sorts just before any claim to `address` at revision `since`.
     fn bound(address: &Address, since: Revision) -> Self {
         Self {
             address: address.clone(),
@@ -97,7 +96,6 @@ impl Claim {
 }
 
 impl AddressIndex {
-    /// Builds the index from all services.
     pub(crate) fn from_services<'a>(services: impl Iterator<Item = &'a Service>) -> Self {
         let claims = services.flat_map(|service| {
             let instances = service.leased_instances();
@@ -106,7 +104,7 @@ impl AddressIndex {
         Self(claims.collect())
     }
 
-    /// Whether an instance is registered at this address.
+    /// Returns whether any instance is registered at `address`.
     pub(crate) fn contains(&self, address: &Address) -> bool {
         let next = self.0.get_next(&Claim::bound(address, Revision(0)));
         next.is_some_and(|next| next.address == *address)
@@ -121,7 +119,7 @@ impl AddressIndex {
     }
 }
 
-/// Whether an instance that registered an address later ends the earlier registration.
+/// Returns whether `later` displaces `earlier` from their shared address.
 fn takes_address(
     (later_service, later): (&ServiceName, &Arc<Instance>),
     (service, earlier): (&ServiceName, &Arc<Instance>),
@@ -134,8 +132,9 @@ fn takes_address(
 }
 
 impl Registry {
-    /// The address conflicts that involve instances of `service`. Ignores instances that are
-    /// SUSPECT or leaving, because they get no calls.
+    /// Returns the address conflicts involving `service`.
+    ///
+    /// SUSPECT and leaving instances are ignored, since callers already avoid them.
     pub fn address_conflicts(&self, service: &ServiceName) -> Vec<AddressConflict> {
         let addresses: BTreeSet<&Address> = self
             .service(service)
@@ -150,7 +149,7 @@ impl Registry {
             .collect()
     }
 
-    /// The conflict at one address, if it involves an instance of `service`.
+    /// Returns the conflict at `address`, if it involves an instance of `service`.
     fn conflict_at(&self, service: &ServiceName, address: &Address) -> Option<AddressConflict> {
         let is_serving = |name: &ServiceName, instance: &Instance| {
             let is_leaving = self
@@ -163,9 +162,8 @@ impl Registry {
             .filter(|(name, instance)| is_serving(name, instance))
             .collect();
 
-        // A service may register the address of another service. That concerns the callers of
-        // `service` only if the foreign registration can take the address from one of its
-        // instances.
+        // Another service's registration only affects this service's callers if it could displace
+        // one of this service's instances.
         let ours: Vec<_> = serving
             .iter()
             .copied()
@@ -188,10 +186,10 @@ impl Registry {
         })
     }
 
-    /// The unproven claims that involve instances of `service`, at most one for each instance.
+    /// Returns the unproven claims involving a service, at most one per instance.
     ///
-    /// A claim does not count against an instance that sends keepalives and has a proof. Otherwise
-    /// each service could raise alarms for all others.
+    /// Claims against a live instance with proof of ownership are ignored, so that a service can't
+    /// trigger alarms for other services at will.
     pub fn unproven_claims(&self, name: &ServiceName) -> Vec<UnprovenClaim> {
         type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
         let remains = |(name, instance): Registered<'_>| {
@@ -236,7 +234,7 @@ impl Registry {
         claims.collect()
     }
 
-    /// Whether another process registered the address of an instance later.
+    /// Returns whether another process has taken over this instance's address.
     pub(crate) fn has_lost_address(&self, key: &LeaseKey) -> bool {
         let Some(instance) = self.leased_instance(key) else {
             return false;
@@ -246,15 +244,13 @@ impl Registry {
             .any(|later| takes_address(later, (&key.service, instance)))
     }
 
-    /// The leases of all instances whose address another process registered
-    /// later.
+    /// Returns the leases of all instances whose address another process has taken over.
     pub fn with_reused_address(&self) -> Vec<LeaseKey> {
         let mut claims = self.addresses().0.iter().peekable();
         let mut found = Vec::new();
         while let Some(claim) = claims.next() {
-            // The claims are ordered by address, from old to new. Only a claim that is followed by
-            // another one for the same address can have lost it, which rules out most claims
-            // cheaply.
+            // Claims are sorted by address and age, so a claim can only be displaced if the next
+            // one has the same address. This cheaply rules out most of them.
             let next = claims.peek().filter(|next| next.address == claim.address);
             if next.is_some()
                 && let Some((service, instance)) = self.claimant(claim)
@@ -267,8 +263,7 @@ impl Registry {
         found
     }
 
-    /// The instances that lose their address to a newly registered instance. Returns the SUSPECT
-    /// instances first, then the others.
+    /// Returns the leases that a new instance displaces, as `(suspect, not_suspect)`.
     pub(crate) fn leases_displaced_by(
         &self,
         service: &ServiceName,
@@ -280,8 +275,7 @@ impl Registry {
                 .rev()
         };
 
-        // If the same process made the last registration, it already took the address from the
-        // others.
+        // If the previous registration came from the same process, it already displaced the others.
         let is_same_process = |(_, last): (_, &Arc<Instance>)| {
             instance.process_id.is_some() && last.is_same_process_as(instance)
         };
@@ -301,15 +295,14 @@ impl Registry {
         (keys(suspect), keys(trusted))
     }
 
-    /// The instance that made a claim, with its service.
+    /// Looks up the service and instance behind a claim.
     fn claimant(&self, claim: &Claim) -> Option<(&ServiceName, &Arc<Instance>)> {
         let (service, instance) = claim.holder.as_ref()?;
         let service = self.service(service)?;
         Some((service.name(), service.instance(instance)?))
     }
 
-    /// The instances that registered `address` at revision `from` or later, and before revision
-    /// `before`. Oldest registration first.
+    /// Returns the instances that claimed `address` in revisions `from..before`, oldest first.
     pub(crate) fn registered_at(
         &self,
         address: &Address,

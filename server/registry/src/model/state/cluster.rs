@@ -1,4 +1,4 @@
-//! The history of the cluster and its revoked identities.
+//! Access to the cluster history and the revocation list.
 
 use crate::model::cluster_changes::ClusterChange;
 use crate::model::command::Change;
@@ -12,22 +12,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Registry {
-    /// The last changes that belong to no service, newest first.
+    /// Returns recent cluster-wide changes, newest first.
     pub fn cluster_changes(&self) -> impl Iterator<Item = &Arc<ClusterChange>> {
         self.cluster.changes.iter().rev()
     }
 
-    /// The revoked identities, each with the change that revoked it.
+    /// Returns the revoked identities, each with the change that revoked it.
     pub fn revoked(&self) -> &BTreeMap<Identity, Arc<ClusterChange>> {
         &self.cluster.revoked
     }
 
-    /// Refuses a change by a revoked identity. To close the client's connections is not enough:
-    /// they end only when their replica has applied the revocation, and a replica that starts or
-    /// was paused applies it late.
+    /// Checks that `identity` hasn't been revoked.
+    ///
+    /// Closing a revoked client's connections isn't enough, because a lagging or restarting replica
+    /// keeps serving the client until it has applied the revocation.
     ///
     /// # Errors
-    /// The identity is revoked.
+    ///
+    /// Fails if the identity, or any of its DNS names, is revoked.
     pub fn check_identity(&self, identity: &Identity) -> Result<(), Rejection> {
         let is_revoked = |name: Cow<'_, str>| self.revoked().contains_key(&*name);
         if identity.names().any(is_revoked) {
@@ -37,7 +39,7 @@ impl Registry {
         }
     }
 
-    /// Adds an applied change to the history of the cluster.
+    /// Appends a change to the cluster history.
     pub fn record(&mut self, change: ClusterChange) -> Arc<ClusterChange> {
         let change = Arc::new(change);
         let changes = &mut Arc::make_mut(&mut self.cluster).changes;

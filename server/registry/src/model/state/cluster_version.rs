@@ -1,16 +1,18 @@
-//! The cluster version. It decides which commands and fields replicas may write
-//! to the log.
+//! The cluster version, which gates the commands and fields that may be written to the log.
 //!
-//! Replicas of several releases form one cluster during an upgrade. An older release ignores fields
-//! that it does not know, and cannot apply commands that it does not know. So the cluster has a
-//! version, which is part of the replicated state. When an operator finalizes an upgrade,
-//! [`Command::SetClusterVersion`] raises it, and older releases refuse to start from then on.
+//! During an upgrade, replicas run different releases. Older ones ignore unknown fields and can't
+//! apply unknown commands, so new features stay disabled until an operator finalizes the upgrade.
+//! [`Command::SetClusterVersion`] then raises the replicated version, after which older releases
+//! refuse to start.
 //!
-//! To add a command or a field, increment [`SUPPORTED`], unless it was incremented since the last
-//! release. Return the new version from [`Command::cluster_version`]. Check
-//! [`Registry::cluster_version`] where an existing command is applied in a new way, or where older
-//! releases would misunderstand a message from another replica.
-//! `tests/system/upgrade/next_release.rs` has an example of a new command and a new field.
+//! To add a command or field:
+//!
+//! 1. Increment [`SUPPORTED`], unless that has already been done since the last release.
+//! 2. Return the new version from [`Command::cluster_version`].
+//! 3. Check [`Registry::cluster_version`] wherever an existing command's behavior changes, or an
+//!    older release could misinterpret a peer message.
+//!
+//! See `tests/system/upgrade/next_release.rs` for an example of each.
 
 use crate::model::command::Command;
 use crate::model::outcome::Outcome;
@@ -21,26 +23,27 @@ use crate::model::state::Registry;
 /// The highest cluster version that this release supports.
 pub const SUPPORTED: u32 = 1;
 
-/// The version of a new cluster. Its founders may be running different releases.
+/// The version that every cluster starts at, since its initial replicas may run different releases.
 pub(crate) const FIRST: u32 = 1;
 
 impl Command {
-    /// The lowest cluster version in which this command may be written to the log.
+    /// Returns the minimum cluster version that this command requires.
     pub fn cluster_version(&self) -> u32 {
         FIRST
     }
 }
 
 impl Registry {
-    /// The version of the cluster.
+    /// Returns the current cluster version.
     pub fn cluster_version(&self) -> u32 {
         self.cluster_version
     }
 
-    /// Checks that a command may be written to the log.
+    /// Checks that every replica is able to apply `command`.
     ///
     /// # Errors
-    /// Some replicas may not be able to apply the command.
+    ///
+    /// Fails if the command requires a newer cluster version.
     pub fn check_cluster_version(&self, command: &Command) -> Result<(), Rejection> {
         let needed = command.cluster_version();
         let current = self.cluster_version;
@@ -51,8 +54,10 @@ impl Registry {
         }
     }
 
-    /// Raises the cluster version. Never lowers it, because the log may have
-    /// entries of the current version.
+    /// Raises the cluster version.
+    ///
+    /// Lower versions are ignored, because the log may already contain entries that need the
+    /// current one.
     pub(crate) fn set_cluster_version(&mut self, version: u32) -> Output {
         self.cluster_version = self.cluster_version.max(version);
         Output::without_events(Outcome::ClusterVersion(self.cluster_version))

@@ -1,13 +1,14 @@
-//! A running hash of what commands did, which reveals replicas that apply the same log differently.
+//! A running hash of command outcomes, used to detect replicas that apply the same log differently.
 //!
-//! Rejected commands stay in the log, so a release that changes a guard without a version gate
-//! reaches a different state. The log hash can't detect that, since the entries are identical.
+//! Rejected commands stay in the log, so a release that changes a guard without a version gate ends
+//! up in a different state. The log hash can't detect this, since the entries are identical.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::state::Registry;
 
-/// Replicas of a busy cluster are rarely at the same index, but they usually share a checkpoint.
+/// Number of entries between checkpoints. Replicas in a busy cluster are rarely at the same index,
+/// but usually share a checkpoint.
 const CHECKPOINT_ENTRIES: u64 = 1_024;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,14 +19,14 @@ pub(crate) struct OutcomeHash {
 }
 
 impl OutcomeHash {
-    /// Call this before applying the entry at index `to`.
+    /// Takes a checkpoint if one is due. Must be called before applying the entry at index `to`.
     pub(crate) fn advance(&mut self, from: u64, to: u64) {
         if to / CHECKPOINT_ENTRIES > from / CHECKPOINT_ENTRIES {
             self.checkpoint = self.latest;
         }
     }
 
-    /// Adds a fact, such as a group's weight.
+    /// Mixes a named value, such as a group's weight, into the hash.
     pub(crate) fn add(&mut self, name: &str, value: u64) {
         let seed = xxh3_64_with_seed(name.as_bytes(), self.latest);
         self.latest = xxh3_64_with_seed(&value.to_le_bytes(), seed);
@@ -33,8 +34,9 @@ impl OutcomeHash {
 }
 
 impl Registry {
-    /// The hash of all command outcomes, as `(index, hash)`, at the last applied index and at a
-    /// recent checkpoint. Replicas with different hashes for the same index have diverged.
+    /// Returns `(index, hash)` for the last applied entry and for the latest checkpoint.
+    ///
+    /// Replicas with different hashes at the same index have diverged.
     pub fn outcome_hashes(&self) -> [(u64, u64); 2] {
         let applied = self.applied.index;
         let checkpoint = (applied - applied % CHECKPOINT_ENTRIES).saturating_sub(1);

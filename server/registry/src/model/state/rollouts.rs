@@ -1,4 +1,4 @@
-//! The rollouts of a registry, by id and by service.
+//! Rollout storage, indexed by ID and by service.
 
 use std::sync::Arc;
 
@@ -9,33 +9,33 @@ use crate::model::name::ServiceName;
 use crate::model::revision::Revision;
 use crate::model::rollout::Rollout;
 
-/// All live rollouts, and the newest ended ones.
+/// All live and recently finished rollouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rollouts {
-    /// The rollouts for which the leader has work to do, by id. See [`Rollout::is_open`].
+    /// Rollouts that are under analysis or awaiting a teardown. See [`Rollout::is_open`].
     open: OrdMap<Revision, Arc<Rollout>>,
     closed: OrdMap<Revision, Arc<Rollout>>,
-    /// The ids of the rollouts of each service, oldest first.
+    /// Each service's rollout IDs, oldest first.
     by_service: OrdMap<ServiceName, Vec<Revision>>,
 }
 
 impl Rollouts {
-    /// The rollout with this id.
+    /// Looks up a rollout by ID.
     pub fn get(&self, id: Revision) -> Option<&Arc<Rollout>> {
         self.open.get(&id).or_else(|| self.closed.get(&id))
     }
 
-    /// The rollouts for which the leader has work to do, newest first.
+    /// Returns the rollouts that are under analysis or awaiting a teardown, newest first.
     pub fn open(&self) -> impl ExactSizeIterator<Item = &Arc<Rollout>> {
         self.open.values().rev()
     }
 
-    /// The rollouts for which the leader has no more work to do, newest first.
+    /// Returns the rollouts that need no further work, newest first.
     pub fn closed(&self) -> impl Iterator<Item = &Arc<Rollout>> {
         self.closed.values().rev()
     }
 
-    /// The rollouts and the bakes of a service, newest first.
+    /// Returns a service's rollouts and bakes, newest first.
     pub fn for_service(
         &self,
         service: &ServiceName,
@@ -44,21 +44,21 @@ impl Rollouts {
         ids.rev().filter_map(|id| self.get(*id))
     }
 
-    /// The rollout or the bake that judges a service now.
+    /// Returns the rollout or bake that is currently analyzing `service`.
     pub fn under_analysis(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
         self.for_service(service)
             .next()
             .filter(|rollout| rollout.is_under_analysis())
     }
 
-    /// The live rollout or bake of a service.
+    /// Returns a service's live rollout or bake.
     pub fn live(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
         self.for_service(service)
             .next()
             .filter(|rollout| rollout.is_live())
     }
 
-    /// Adds or replaces a rollout. Drops the oldest closed ones if there are too many.
+    /// Inserts or replaces a rollout, evicting the oldest closed ones beyond the retention limits.
     pub(crate) fn store(&mut self, rollout: Arc<Rollout>) {
         self.insert(Arc::clone(&rollout));
         if rollout.is_open() {
@@ -75,7 +75,7 @@ impl Rollouts {
         }
     }
 
-    /// Drops the closed rollouts of a service, except for the newest `keep`.
+    /// Drops all but the newest `keep` of a service's closed rollouts.
     pub(crate) fn drop_closed(&mut self, service: &ServiceName, keep: usize) {
         let closed = self
             .for_service(service)

@@ -1,4 +1,4 @@
-//! The namespaces of sources that may have instances of each service.
+//! Per-service allowlists of source namespaces.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::model::source::{SourceName, SourceNamespace};
 use crate::model::state::Registry;
 
 impl Registry {
-    /// The namespaces that may have instances of each service, by service.
+    /// Returns each service's allowed namespaces, sorted by service.
     pub fn allowed(&self) -> impl Iterator<Item = (&ServiceName, &[SourceNamespace])> {
         self.cluster
             .allowed
@@ -21,13 +21,13 @@ impl Registry {
             .map(|(name, allowed)| (name, allowed.namespaces.as_slice()))
     }
 
-    /// The sources that may have instances.
+    /// Returns every source that has at least one allowed namespace.
     pub fn sources(&self) -> BTreeSet<&SourceName> {
         let namespaces = self.allowed().flat_map(|(_, namespaces)| namespaces);
         namespaces.map(|from| &from.source).collect()
     }
 
-    /// The services that may have instances of a source.
+    /// Returns the services that accept instances from `source`.
     pub fn services_for_source<'a>(
         &'a self,
         source: &'a SourceName,
@@ -37,24 +37,24 @@ impl Registry {
             .filter_map(|(name, _)| self.service(name))
     }
 
-    /// The namespaces that may have instances of one service, sorted.
+    /// Returns a service's allowed namespaces, in sorted order.
     pub fn allowed_in(&self, service: &ServiceName) -> &[SourceNamespace] {
         let allowed = self.cluster.allowed.get(service);
         allowed.map_or(&[], |allowed| &allowed.namespaces)
     }
 
-    /// Whether a source that is no link may have instances of this service.
+    /// Returns whether the service accepts instances from any source other than a link.
     pub fn has_owning_source(&self, service: &ServiceName) -> bool {
         self.allowed_in(service)
             .iter()
             .any(|from| !from.source.is_link())
     }
 
-    /// Removes the instances whose address an instance of this region has, and returns them. A call
-    /// to such an address would not reach the other region.
+    /// Removes and returns the imported instances whose addresses are also in use locally.
     ///
-    /// The addresses are compared with the leased instances of all services, and with the Pods of
-    /// `service`. Pods of other services are not in the index of addresses.
+    /// Requests to such an address would never reach the other region. This checks all
+    /// self-registered instances and the Pods of `service`, but not other services' Pods, which
+    /// aren't in the address index.
     pub fn take_local_addresses(
         &self,
         service: &ServiceName,
@@ -74,7 +74,7 @@ impl Registry {
         imported.extract_if(.., is_local).collect()
     }
 
-    /// Allows a namespace. Returns false if it was allowed before.
+    /// Allows a namespace, returning `false` if it was already allowed.
     pub(crate) fn allow(
         &mut self,
         service: &ServiceName,
@@ -86,9 +86,9 @@ impl Registry {
 
         if self.allowed_in(service).len() >= NAMESPACES_MAX {
             return Err(Rejection::Full {
-                description: format!("the number of namespaces of service {service}"),
+                description: format!("the number of namespaces allowed for {service}"),
                 limit: NAMESPACES_MAX as u64,
-                remedy: "deny some".to_owned(),
+                remedy: "deny unused namespaces".to_owned(),
                 verb: Some(Verb::DenySource),
             });
         }
@@ -96,9 +96,9 @@ impl Registry {
         let by_service = &self.cluster.allowed;
         if by_service.len() >= SERVICES_MAX && !by_service.contains_key(service) {
             return Err(Rejection::Full {
-                description: "the number of services of sources".to_owned(),
+                description: "the number of services with a source".to_owned(),
                 limit: SERVICES_MAX as u64,
-                remedy: "forget some".to_owned(),
+                remedy: "forget unused services".to_owned(),
                 verb: Some(Verb::ForgetUnused),
             });
         }
@@ -109,7 +109,7 @@ impl Registry {
         Ok(true)
     }
 
-    /// Allows or denies a namespace at the request of an operator.
+    /// Applies an operator's request to allow or deny a namespace.
     pub(crate) fn update_allowed(
         &mut self,
         service: &ServiceName,
@@ -129,13 +129,13 @@ impl Registry {
         Ok(())
     }
 
-    /// Whether an operator has allowed or denied a namespace in this service.
+    /// Returns whether an operator has edited the service's allowlist.
     pub(crate) fn is_allowed_confirmed(&self, service: &ServiceName) -> bool {
         let allowed = self.cluster.allowed.get(service);
         allowed.is_some_and(|allowed| allowed.is_confirmed)
     }
 
-    /// Whether the name of a service is free for the first namespace that sends instances.
+    /// Returns whether the service name is unused, so that any namespace can claim it.
     pub(crate) fn is_unclaimed(&self, service: &ServiceName) -> bool {
         let allowed = self.cluster.allowed.get(service);
         let is_claimed =
@@ -143,9 +143,9 @@ impl Registry {
         self.service(service).is_none() && !is_claimed
     }
 
-    /// Removes the namespaces of a service. Returns false if it never had any.
+    /// Deletes a service's allowlist, returning `false` if it had none.
     pub(crate) fn forget_allowed(&mut self, service: &ServiceName) -> bool {
-        // The check avoids a copy of the cluster's state if there is nothing to remove.
+        // Check first, so that `make_mut` doesn't copy the cluster state unnecessarily.
         if !self.cluster.allowed.contains_key(service) {
             return false;
         }
