@@ -1,4 +1,4 @@
-//! Accepts a connection over TLS, or without TLS while a cluster moves to it.
+//! Accepts TLS connections, and optionally plaintext ones while a cluster migrates to TLS.
 
 use std::io;
 use std::sync::Arc;
@@ -15,33 +15,34 @@ use crate::credentials::Credentials;
 use crate::limited_socket::LimitedSocket;
 use crate::path::Usage;
 
-/// A connection with TLS, or without.
+/// An accepted TLS or plaintext connection.
 pub type ServerStream = Either<TlsStream<LimitedSocket>, TcpStream>;
 
 /// First byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// The maximum number of bytes that are read and discarded from a refused client without TLS.
+/// Maximum number of bytes to drain from a rejected plaintext client.
 const REJECTED_READ_MAX: u64 = 64 * 1024;
 
-/// An HTTP/2 GOAWAY frame, after empty SETTINGS. Its text appears in the errors of gRPC clients.
+/// An empty HTTP/2 SETTINGS frame followed by a GOAWAY, whose text appears in gRPC client errors.
 const TLS_REQUIRED_RESPONSE: &[u8] = b"\0\0\0\x04\0\0\0\0\0\
     \0\0\x2c\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0c\
     this port needs TLS: set TRIMTAB_TLS";
 
-/// How a port accepts connections.
+/// Per-listener connection settings.
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptOptions {
-    /// The protocols for ALPN, the preferred one first: `h2` and `http/1.1`.
+    /// ALPN protocols in order of preference, such as `h2` and `http/1.1`.
     pub protocols: &'static [&'static str],
-    /// Whether clients without a certificate are accepted.
+    /// Whether to accept clients that don't present a certificate.
     pub allow_anonymous: bool,
-    /// Whether connections without TLS are accepted.
+    /// Whether to accept plaintext connections.
     pub allow_plaintext: bool,
 }
 
-/// A client whose certificate was valid, but has expired or was revoked. An [`io::Error`] of
-/// [`accept`] contains it. The client has proven that it has the key.
+/// A client that holds the key to an otherwise valid certificate that has expired or been revoked.
+///
+/// [`accept`] returns this wrapped in an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
 pub struct RejectedClient {
@@ -49,7 +50,7 @@ pub struct RejectedClient {
     error: io::Error,
 }
 
-/// The certificates that the client has sent. Returns `None` without TLS, or if it has sent none.
+/// Returns the client's certificate chain, or `None` for a plaintext or anonymous client.
 pub fn client_chain(stream: &ServerStream) -> Option<CertificateChain> {
     let Either::Left(stream) = stream else {
         return None;
@@ -61,11 +62,14 @@ pub fn client_chain(stream: &ServerStream) -> Option<CertificateChain> {
     Some(CertificateChain(owned.collect()))
 }
 
-/// Waits for the first byte of the client, and completes the handshake if it is one. Returns the
-/// certificate of the client. The caller sets the time limit.
+/// Detects whether the client is using TLS and, if so, completes the handshake.
+///
+/// Returns the stream and the client's certificate. The caller is responsible for applying a
+/// timeout.
 ///
 /// # Errors
-/// The connection failed, or the client was refused: see [`RejectedClient`].
+///
+/// Fails on I/O errors or if the client is rejected. See also [`RejectedClient`].
 pub async fn accept(
     mut stream: TcpStream,
     credentials: &Credentials,
@@ -83,13 +87,13 @@ pub async fn accept(
 
         stream.write_all(TLS_REQUIRED_RESPONSE).await?;
         stream.shutdown().await?;
-        // Unread bytes would reset the connection, and the client would not see the reason.
+        // Closing with unread data would reset the connection before the client sees the reason.
         copy(&mut stream.take(REJECTED_READ_MAX), &mut sink()).await?;
         return Err(io::Error::other("the client does not use TLS"));
     }
 
-    // In an overloaded server, clients give up while they wait in the accept queue. Handshakes with
-    // them would take all CPU time, and the next clients would give up too.
+    // Skip clients that gave up while in the accept queue. Under overload, their handshakes would
+    // use up the CPU and cause the clients behind them to time out too.
     if stream.ready(Interest::READABLE).await?.is_read_closed() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

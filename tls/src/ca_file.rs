@@ -1,4 +1,4 @@
-//! CAs of a file that may change.
+//! Reloadable CA bundles, and helpers for reading PEM files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,26 +16,26 @@ use crate::directory::TlsError;
 use crate::provider::PROVIDER;
 use crate::verify::{Expected, Revoked, ServerVerifier};
 
-/// The maximum size of a certificate file. A bundle of all public CAs has 200 KB.
+/// Maximum size of a certificate file. For scale, a bundle of all public CAs is about 200 KB.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// The CAs of servers that do not belong to the cluster. Such servers are verified by host name.
+/// A CA bundle for verifying servers outside the cluster by hostname.
 #[derive(Debug)]
 pub struct CaFile {
     path: PathBuf,
-    /// The newest valid contents.
+    /// The last bundle that loaded successfully.
     loaded: Mutex<LoadedCas>,
 }
 
 #[derive(Debug)]
 struct LoadedCas {
-    /// The bytes of the file, to notice a change without parsing it.
+    /// The raw file contents, used to detect changes without parsing.
     contents: Vec<u8>,
     roots: Arc<RootCertStore>,
 }
 
 impl CaFile {
-    /// Reads CAs in PEM format.
+    /// Loads a PEM-encoded CA bundle.
     pub fn load(path: &Path) -> Result<CaFile, TlsError> {
         let contents = read(path)?;
         let roots = Arc::new(roots(path, &contents)?.0);
@@ -49,8 +49,9 @@ impl CaFile {
         &self.path
     }
 
-    /// The settings for a connection. Reads the file again, and uses the earlier CAs if it is not
-    /// valid.
+    /// Returns a client configuration for a new connection.
+    ///
+    /// This reloads the file, falling back to the previous CAs if it's invalid.
     pub fn client_config(&self) -> Result<ClientConfig, rustls::Error> {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(&[&TLS13])?;
@@ -80,14 +81,16 @@ impl CaFile {
             Ok(())
         });
         if let Err(error) = changed {
-            tracing::warn!(%error, "the CA file cannot be used; the earlier CAs stay in use");
+            tracing::warn!(%error, "failed to reload the CA file; keeping the previous CAs");
         }
         Arc::clone(&loaded.roots)
     }
 }
 
-/// Reads one of the files of a certificate. A renewal by root reads files of other users, so it
-/// must not wait for a named pipe, or read without end.
+/// Reads a certificate or key file, rejecting special and oversized files.
+///
+/// When root renews another user's certificate, that user must not be able to hang it with a named
+/// pipe or an endless file.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let invalid = |reason: String| TlsError {
         path: path.to_owned(),
@@ -96,17 +99,17 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 
     let metadata = fs::metadata(path).map_err(|error| invalid(error.to_string()))?;
     if !metadata.is_file() {
-        return Err(invalid("it is not a regular file".to_owned()));
+        return Err(invalid("not a regular file".to_owned()));
     }
     if metadata.len() > FILE_BYTES_MAX {
-        let rule = format!("it has {} bytes, and may have 4 MiB", metadata.len());
+        let rule = format!("file is too large ({} bytes, maximum 4 MiB)", metadata.len());
         return Err(invalid(rule));
     }
 
     fs::read(path).map_err(|error| invalid(error.to_string()))
 }
 
-/// The CAs of a PEM file, and their validities in the same order.
+/// Parses a PEM bundle into trust anchors and their validity periods, in matching order.
 pub(crate) fn roots(
     path: &Path,
     contents: &[u8],
@@ -117,20 +120,21 @@ pub(crate) fn roots(
         validities.push(Validity::from_der(&ca).unwrap_or(Validity::UNLIMITED));
         roots.add(ca).map_err(|error| TlsError {
             path: path.to_owned(),
-            reason: format!("it has an invalid CA: {error}"),
+            reason: format!("invalid CA certificate: {error}"),
         })?;
     }
     Ok((roots, validities))
 }
 
-/// Refuses a PEM key with a password. The parser would only report that it finds no key.
+/// Rejects an encrypted PEM key, which the parser would misleadingly report as missing.
 pub(crate) fn check_unencrypted(path: &Path, contents: &[u8]) -> Result<(), TlsError> {
     let text = String::from_utf8_lossy(contents);
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(TlsError {
             path: path.to_owned(),
             reason: format!(
-                "the key has a password. Replace the file with the output of: openssl pkey -in {}",
+                "encrypted keys are not supported; replace the file with the output of: openssl \
+                 pkey -in {}",
                 path.display()
             ),
         });
@@ -138,7 +142,7 @@ pub(crate) fn check_unencrypted(path: &Path, contents: &[u8]) -> Result<(), TlsE
     Ok(())
 }
 
-/// The certificates of a PEM file; at least one.
+/// Parses the certificates in a PEM file, failing if there are none.
 pub(crate) fn certificates(
     path: &Path,
     contents: &[u8],
@@ -149,8 +153,8 @@ pub(crate) fn certificates(
     };
     let found = CertificateDer::pem_slice_iter(contents);
     match found.collect::<Result<Vec<_>, pem::Error>>() {
-        Ok(found) if found.is_empty() => Err(error("it has no certificate".to_owned())),
+        Ok(found) if found.is_empty() => Err(error("no certificates found".to_owned())),
         Ok(found) => Ok(found),
-        Err(cause) => Err(error(format!("it is not a PEM file: {cause}"))),
+        Err(cause) => Err(error(format!("invalid PEM file: {cause}"))),
     }
 }

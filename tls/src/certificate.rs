@@ -1,4 +1,4 @@
-//! The identity and the validity of a certificate.
+//! Extracts the identity and validity period from X.509 certificates.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,48 +10,52 @@ use webpki::EndEntityCert;
 use x509_cert::certificate::{CertificateInner, Raw};
 use x509_cert::der::Decode as _;
 
-/// `trimtab cert` issues certificates that are valid a little earlier, because clocks differ: by
-/// this time, and at most their lifetime.
+/// How far `trimtab cert` backdates certificates to allow for clock skew. A certificate is never
+/// backdated by more than its lifetime.
 pub const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
-/// What a certificate says about its owner.
+/// A certificate's identity and validity period.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Certificate {
     pub identity: Identity,
-    /// First second of its validity, in seconds since 1970.
+    /// Start of the validity period, in Unix seconds.
     pub not_before: u64,
-    /// Last second of its validity, in seconds since 1970.
+    /// End of the validity period (inclusive), in Unix seconds.
     pub not_after: u64,
 }
 
-/// The name that a certificate proves: its URI, usually a SPIFFE id such as
-/// `spiffe://trimtab/service/catalog`. Without a URI, `dns:` and its DNS names in lower case,
-/// sorted and separated by commas. The common name is never used.
+/// The name that a certificate authenticates.
+///
+/// This is its URI SAN, usually a SPIFFE ID such as `spiffe://trimtab/service/catalog`. If there is
+/// no URI, it's `dns:` followed by the sorted, lowercase, comma-separated DNS names. The common
+/// name is never used.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Identity(Arc<str>);
 
-/// A certificate, then those of intermediate CAs.
+/// A leaf certificate followed by any intermediate CAs.
 #[derive(Clone, Debug)]
 pub struct CertificateChain(pub(crate) Vec<CertificateDer<'static>>);
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum CertificateError {
-    #[error("it is not a valid X.509 certificate")]
+    #[error("not a valid X.509 certificate")]
     Encoding,
-    #[error("it names more than one URI, so it is not clear which identity it proves")]
+    #[error("the certificate contains more than one URI, so its identity is ambiguous")]
     MultipleUris,
     #[error(
-        "its URI is not of the form spiffe://DOMAIN/PATH, or has characters that a URI cannot have"
+        "the certificate's URI must have the form spiffe://DOMAIN/PATH and contain only valid \
+         URI characters"
     )]
     InvalidUri,
-    #[error("it names neither a URI nor a DNS name")]
+    #[error("the certificate contains no URI or DNS name")]
     NoName,
 }
 
 impl Certificate {
-    /// Reads a certificate. Does not verify its signature.
+    /// Parses a certificate without verifying its signature.
     pub fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate, CertificateError> {
-        // The names come from the parser that also checks their constraints.
+        // Read the names with webpki, so that they're the same ones it checks against name
+        // constraints.
         let parsed =
             EndEntityCert::try_from(certificate).map_err(|_| CertificateError::Encoding)?;
         let validity = Validity::from_der(certificate).ok_or(CertificateError::Encoding)?;
@@ -81,34 +85,37 @@ impl Certificate {
         })
     }
 
-    /// How long the certificate is valid after it was issued, in seconds. The time by which it was
-    /// backdated, [`CLOCK_SKEW`], does not count.
+    /// Returns the certificate's lifetime in seconds, excluding the [`CLOCK_SKEW`] backdating.
     pub fn lifetime(&self) -> u64 {
         let total = self.not_after - self.not_before.min(self.not_after);
         total - CLOCK_SKEW.as_secs().min(total / 2)
     }
 
-    /// How long an expired certificate is accepted for some requests, in seconds: its lifetime, and
-    /// at most `max`.
+    /// Returns the grace period in seconds, which is the certificate's lifetime capped at `max`.
+    ///
+    /// During this period, an expired certificate is still accepted for some requests.
     pub fn grace(&self, max: Duration) -> u64 {
         self.lifetime().min(max.as_secs())
     }
 
-    /// The end of the grace period, in seconds since 1970.
+    /// Returns when the grace period ends, in Unix seconds.
     pub fn grace_expires_at(&self, max: Duration) -> u64 {
         self.not_after + self.grace(max)
     }
 
-    /// The time from which a certificate should have been replaced, in seconds since 1970: three
-    /// tenths of its lifetime before its end. cert-manager replaces it when a third is left, and
-    /// the files change a little later.
+    /// Returns when renewal becomes overdue, in Unix seconds.
+    ///
+    /// This is when 30% of the validity period remains. cert-manager renews with a third remaining,
+    /// which leaves time for the files to be updated.
     pub fn renewal_due(&self) -> u64 {
         self.not_after - (self.not_after - self.not_before.min(self.not_after)) * 3 / 10
     }
 }
 
-/// Whether a URI can be an identity. One that begins with `dns:` would look like a DNS name, which
-/// the CA may not have verified.
+/// Returns whether a URI is acceptable as an identity.
+///
+/// The `dns:` scheme is rejected because it could impersonate a DNS name that the CA never
+/// verified.
 fn is_identity(uri: &str) -> bool {
     let scheme = uri.split_once("://").map(|(scheme, _)| scheme);
     let is_dns = |scheme: &str| scheme.to_ascii_lowercase().starts_with("dns");
@@ -116,7 +123,7 @@ fn is_identity(uri: &str) -> bool {
         && uri.chars().all(|character| character.is_ascii_graphic())
 }
 
-/// The first and the last second in which a certificate is valid, in seconds since 1970.
+/// An inclusive validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Validity {
     pub(crate) not_before: u64,
@@ -124,19 +131,18 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
-    /// The validity of a CA whose dates cannot be read, such as dates before 1970.
+    /// Assumed for CAs whose dates can't be parsed, such as dates before 1970.
     pub(crate) const UNLIMITED: Validity = Validity {
         not_before: 0,
         not_after: u64::MAX,
     };
 
-    /// The length of the validity period, in seconds.
+    /// Returns the length of the period in seconds.
     pub(crate) fn lifetime(self) -> u64 {
         self.not_after.saturating_sub(self.not_before)
     }
 
-    /// Reads the validity. Returns `None` if the certificate cannot be decoded, or ends before it
-    /// begins.
+    /// Parses the validity period, returning `None` if it's malformed or ends before it starts.
     pub(crate) fn from_der(certificate: &CertificateDer<'_>) -> Option<Validity> {
         let parsed = CertificateInner::<Raw>::from_der(certificate).ok()?;
         let validity = parsed.tbs_certificate().validity();
@@ -154,12 +160,12 @@ impl Identity {
         &self.0
     }
 
-    /// `corp` for `spiffe://corp/ns/shop/sa/cart`.
+    /// Returns the SPIFFE trust domain, such as `corp` for `spiffe://corp/ns/shop/sa/cart`.
     pub fn trust_domain(&self) -> Option<&str> {
         Some(self.0.strip_prefix("spiffe://")?.split_once('/')?.0)
     }
 
-    /// The URI, or each DNS name with the prefix `dns:`.
+    /// Returns the URI, or each DNS name prefixed with `dns:`.
     pub(crate) fn names(&self) -> impl Iterator<Item = String> {
         let (prefix, names) = match self.0.strip_prefix("dns:") {
             Some(names) => ("dns:", names.split(',').collect()),

@@ -1,4 +1,4 @@
-//! Connects to a server over TLS, for gRPC channels and for single connections.
+//! Outbound TLS connections, both standalone and for gRPC channels.
 
 use std::io;
 use std::pin::Pin;
@@ -19,19 +19,19 @@ use tower::Service;
 use crate::credentials::{CA_FILE, CERTIFICATE_FILE, Credentials, server_name};
 use crate::verify::Expected;
 
-/// A connection with TLS, or without.
+/// An outbound TLS or plaintext connection.
 pub type ClientStream = Either<TlsStream<TcpStream>, TcpStream>;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why there is no TLS connection. Nothing was sent.
+/// An error establishing a TLS connection. No application data has been sent.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error(transparent)]
     Io(io::Error),
     #[error("the server does not use TLS")]
     NoTls,
-    /// One side refused the certificate of the other.
+    /// One side rejected the other's certificate.
     #[error("{0}")]
     Rejected(String),
 }
@@ -49,49 +49,52 @@ impl From<io::Error> for ConnectError {
     }
 }
 
-/// Explains why this process does not accept the certificate of the server.
+/// Explains why we rejected the server's certificate.
 fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
         CertificateError::Other(error) => error.0.to_string(),
         CertificateError::ExpiredContext { .. } => {
-            "the certificate of the server has expired".to_owned()
+            "the server's certificate has expired".to_owned()
         }
         CertificateError::NotValidYetContext { .. } => {
-            "the certificate of the server is not valid yet, or the clock of this machine is wrong"
+            "the server's certificate is not valid yet, or the local clock is wrong"
                 .to_owned()
         }
         CertificateError::InvalidPurposeContext { .. } => {
-            "the extended key usage of the server's certificate lacks serverAuth".to_owned()
+            "the server's certificate lacks serverAuth in its extended key usage".to_owned()
         }
-        CertificateError::Revoked => "the identity of the server was revoked".to_owned(),
-        // The signature is bad if an unknown CA has the same name as a trusted one.
+        CertificateError::Revoked => "the server's identity was revoked".to_owned(),
+        // An unknown CA with the same name as a trusted one shows up as a bad signature.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!(
-                "no CA of {CA_FILE} has signed the certificate of the server, or its CA has expired"
+                "the server's certificate is not signed by a CA in {CA_FILE}, or its CA has \
+                 expired"
             )
         }
-        error => format!("the certificate of the server is not accepted: {error}"),
+        error => format!("invalid server certificate: {error}"),
     }
 }
 
-/// Explains why the server does not accept the certificate of this process.
+/// Explains why the server rejected our certificate.
 fn describe_alert(alert: &AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateExpired => format!(
-            "the server does not accept {CERTIFICATE_FILE}, because it has expired or is not valid yet, or the clock of the server is wrong"
+            "the server rejected {CERTIFICATE_FILE} as expired or not valid yet; check the \
+             certificate's dates and the server's clock"
         ),
         AlertDescription::UnknownCA | AlertDescription::DecryptError => format!(
-            "the server does not accept {CERTIFICATE_FILE}, because it does not know the CA, or the CA has expired"
+            "the server rejected {CERTIFICATE_FILE} because its CA is unknown or has expired"
         ),
         AlertDescription::CertificateRevoked => format!(
-            "the server does not accept {CERTIFICATE_FILE}, because its identity was revoked"
+            "the server rejected {CERTIFICATE_FILE} because its identity was revoked"
         ),
-        alert => format!("the server does not accept {CERTIFICATE_FILE}: {alert:?}"),
+        alert => format!("the server rejected {CERTIFICATE_FILE}: {alert:?}"),
     }
 }
 
-/// Connects over TLS, and waits for the first data of the server. `host` is the host name or IP
-/// address of the server.
+/// Performs a TLS handshake and waits for the server to send data.
+///
+/// `host` is the server's hostname or IP address.
 pub async fn connect(
     stream: TcpStream,
     host: &str,
@@ -107,8 +110,9 @@ pub async fn connect(
     Ok(stream)
 }
 
-/// Completes the handshake. In TLS 1.3 the server may still refuse the certificate of the client
-/// after that.
+/// Performs a TLS handshake.
+///
+/// In TLS 1.3, the server can still reject the client's certificate after this returns.
 pub async fn handshake(
     stream: TcpStream,
     host: &str,
@@ -118,8 +122,13 @@ pub async fn handshake(
     Ok(connector.connect(server_name(host), stream).await?)
 }
 
-/// Waits until the server has sent data, and so has accepted the certificate of the client. Most
-/// HTTP/2 servers send data at once.
+/// Waits for data from the server, which confirms that it accepted the client's certificate.
+///
+/// Most HTTP/2 servers send their settings immediately.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe, because it doesn't consume any data.
 pub async fn wait_for_data(stream: &mut TlsStream<TcpStream>) -> Result<(), ConnectError> {
     if stream.fill_buf().await?.is_empty() {
         Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())
@@ -128,7 +137,7 @@ pub async fn wait_for_data(stream: &mut TlsStream<TcpStream>) -> Result<(), Conn
     }
 }
 
-/// Opens connections for a gRPC channel. Each connection uses the newest certificate.
+/// A connector for gRPC channels that uses the latest certificate for each new connection.
 #[derive(Clone, Debug)]
 pub struct Connector {
     http: HttpConnector,
@@ -138,10 +147,10 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// `allow_plaintext`: connects without TLS if the server does not speak TLS.
+    /// Creates a connector. With `allow_plaintext`, it falls back to plaintext for non-TLS servers.
     pub fn new(credentials: Credentials, expected: Expected, allow_plaintext: bool) -> Connector {
         let mut http = HttpConnector::new();
-        // With Nagle's algorithm, each handshake takes 40 ms longer.
+        // Nagle's algorithm would add 40 ms to every handshake.
         http.set_nodelay(true);
         Connector {
             http,
@@ -184,14 +193,14 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// The text of an error, without the link to its explanation that rustls adds.
+/// Formats an error without the documentation link that rustls appends.
 pub fn error_text(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     text.truncate(text.find(": https://").unwrap_or(text.len()));
     text
 }
 
-/// Whether the server answered with something other than TLS, or closed the connection.
+/// Returns whether the server sent a non-TLS response or closed the connection.
 fn is_plaintext_server(error: &ConnectError) -> bool {
     match error {
         ConnectError::NoTls => true,

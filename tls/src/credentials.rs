@@ -1,8 +1,7 @@
-//! The certificate, the key and the trusted CAs of a process: three files of a directory, which may
-//! change.
+//! A process's certificate, key and trusted CAs, reloaded automatically from a directory.
 //!
-//! The files are read when a connection is made, at most once a second. File notifications miss the
-//! changes of symbolic links that Kubernetes makes.
+//! The files are reread on use, at most once per second, because file watchers miss the symlink
+//! swaps that Kubernetes uses. If a reload fails, the previous credentials stay in use.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -33,20 +32,19 @@ use crate::verify::{ClientVerifier, Expected, ExpiredClients, Revoked, ServerVer
 mod bundle;
 mod files;
 
-/// The environment variable that names the directory.
+/// The environment variable that points to the certificate directory.
 pub const TLS_ENV_VAR: &str = "TRIMTAB_TLS";
 
-/// How long an expired certificate is still accepted for some requests, at most.
+/// Maximum grace period, during which an expired certificate is still accepted for some requests.
 pub const GRACE_MAX: Duration = Duration::from_secs(72 * 3_600);
 
-/// The time that it takes to give all processes another CA, at most.
+/// Maximum lead time for rolling out a new CA before the current one expires.
 const CA_RENEWAL_TIME: Duration = Duration::from_secs(90 * 86_400);
 
-/// Maximum size of a TLS record, in bytes. Larger buffers do not stay in the cache of the
-/// processor.
+/// Maximum TLS record size, kept small so that buffers stay in the CPU cache.
 const RECORD_BYTES: usize = 4_096;
 
-/// Why rustls rejected the settings for an accepted connection.
+/// An error building the rustls server configuration.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServerConfigError {
     #[error(transparent)]
@@ -55,7 +53,7 @@ pub(crate) enum ServerConfigError {
     Verifier(#[from] VerifierBuilderError),
 }
 
-/// The files of a directory. Cheap to clone. Clones share what was read.
+/// A handle to the credentials in a directory. Clones are cheap and share the same state.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     inner: Arc<Inner>,
@@ -67,45 +65,48 @@ struct Inner {
     files: Mutex<Files>,
 }
 
-/// What does not depend on the contents of the files.
+/// State that persists across reloads.
 #[derive(Debug)]
 struct Settings {
     directory: PathBuf,
     max_grace: Duration,
     revoked: Revoked,
     expired: ExpiredClients,
-    /// Whether the process accepts connections with these files.
+    /// Whether these credentials are used to accept connections.
     is_server: AtomicBool,
 }
 
-/// Valid contents of the files.
+/// A validated snapshot of the credential files.
 #[derive(Clone, Debug)]
 pub struct LoadedCredentials {
-    /// The certificate of this process. Its `not_after` is the expiry of its path to a CA, which is
-    /// earlier than its own if an intermediate CA expires first.
+    /// Our own certificate, with `not_after` lowered if an intermediate CA expires first.
     certificate: Certificate,
-    /// When the path of the certificate to a CA becomes valid, in seconds since 1970.
+    /// When the certificate chain becomes valid, in Unix seconds.
     valid_from: u64,
     allows_server_auth: bool,
     /// The CA that the certificate chains to.
     ca: TrustAnchor<'static>,
     key: Arc<SingleCertAndKey>,
     bundle: Bundle,
-    /// The trusted CAs in `bundle`. When they change over time, a new `LoadedCredentials` replaces this one.
+    /// The currently trusted subset of `bundle`. The snapshot is replaced whenever this changes.
     roots: Arc<RootCertStore>,
     max_grace: Duration,
     revoked: Revoked,
     expired: ExpiredClients,
 }
 
-/// The current time, in seconds since 1970.
+/// Returns the current time in Unix seconds.
 pub fn now() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.unwrap_or_default().as_secs()
 }
 
 impl Credentials {
-    /// Reads `tls.crt`, `tls.key` and `ca.crt` of `directory`. An expired certificate is no error.
+    /// Loads `tls.crt`, `tls.key` and `ca.crt` from `directory`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid. An expired certificate isn't an error.
     pub fn load(directory: &Path, max_grace: Duration) -> Result<Credentials, TlsError> {
         let settings = Settings {
             directory: directory.to_owned(),
@@ -119,48 +120,50 @@ impl Credentials {
         Ok(Credentials { inner })
     }
 
-    /// Reads the files of the directory that `TRIMTAB_TLS` names. `None`: it is not set, or empty.
+    /// Loads the directory in `TRIMTAB_TLS`, or returns `None` if the variable is unset or empty.
     pub fn from_env() -> Result<Option<Credentials>, TlsError> {
         let directory = std::env::var_os(TLS_ENV_VAR).filter(|directory| !directory.is_empty());
         let load = |directory: OsString| Credentials::load(directory.as_ref(), GRACE_MAX);
         directory.map(load).transpose()
     }
 
-    /// The newest valid contents of the files.
+    /// Returns the latest valid credentials, reloading the files if necessary.
     pub fn current(&self) -> Arc<LoadedCredentials> {
         Arc::clone(&self.files().loaded)
     }
 
-    /// As [`Credentials::current`], for a process that accepts connections. From now on, a
-    /// certificate that is only for clients does not replace one for servers.
+    /// Like [`Credentials::current`], but for accepting connections.
+    ///
+    /// After this is called, reloads won't replace a server certificate with a client-only one.
     pub fn current_for_server(&self) -> Arc<LoadedCredentials> {
         self.inner.settings.is_server.store(true, Ordering::Relaxed);
         self.current()
     }
 
-    /// Why changed files are not used. Returns `None` if the newest files are in use.
+    /// Returns the error that is preventing a reload, if any.
     pub fn problem(&self) -> Option<TlsError> {
         self.files().problem()
     }
 
-    /// Refuses clients and servers with these identities from now on, and no others.
+    /// Replaces the set of revoked identities, which applies to both clients and servers.
     pub fn set_revoked(&self, identities: HashSet<Identity>) {
         self.inner.settings.revoked.set(identities);
     }
 
-    /// Whether clients and servers with this identity are refused.
+    /// Returns whether `identity` is revoked.
     pub fn is_revoked(&self, identity: &Identity) -> bool {
         self.inner.settings.revoked.contains(identity)
     }
 
-    /// The revoked identities. The receiver notices their changes.
+    /// Subscribes to the set of revoked identities.
     pub fn revoked(&self) -> watch::Receiver<HashSet<Identity>> {
         self.inner.settings.revoked.subscribe()
     }
 
-    /// The clients that tried to connect within the last minutes, with a certificate whose grace
-    /// period is over. Each has its identity and the expiry of its certificate, in seconds since
-    /// 1970. Revoked clients are left out, because they need no new certificate.
+    /// Returns the clients rejected in the last few minutes because their grace period had ended.
+    ///
+    /// Each identity is paired with its certificate's expiry in Unix seconds. Revoked clients are
+    /// omitted, since they don't need a new certificate.
     pub fn expired_clients(&self) -> Vec<(Identity, u64)> {
         let mut expired = self.inner.settings.expired.recent();
         expired.retain(|(identity, _)| !self.is_revoked(identity));
@@ -186,7 +189,7 @@ impl Settings {
 }
 
 impl LoadedCredentials {
-    /// The certificate of this process.
+    /// Returns this process's certificate.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
@@ -195,12 +198,12 @@ impl LoadedCredentials {
         &self.certificate.identity
     }
 
-    /// The first second in which others accept the certificate, in seconds since 1970.
+    /// Returns when the certificate chain becomes valid, in Unix seconds.
     pub fn valid_from(&self) -> u64 {
         self.valid_from
     }
 
-    /// Checks that clients accept the certificate as that of a server. `directory` is for the
+    /// Checks that the certificate allows server authentication. `directory` is only used in the
     /// error.
     pub fn check_server_auth(&self, directory: &Path) -> Result<(), TlsError> {
         if self.allows_server_auth {
@@ -212,8 +215,9 @@ impl LoadedCredentials {
         })
     }
 
-    /// Parses the certificate of the other side, which was verified for `usage`. The `not_after` of
-    /// the result is the expiry of its path to a CA.
+    /// Parses a peer certificate that has already been verified for `usage`.
+    ///
+    /// The result's `not_after` is lowered if an intermediate CA expires first.
     pub(crate) fn peer_certificate(
         &self,
         chain: &[CertificateDer<'_>],
@@ -223,8 +227,8 @@ impl LoadedCredentials {
         let (leaf, intermediates) = parts.map_err(io::Error::other)?;
         let mut certificate = Certificate::parse(leaf).map_err(io::Error::other)?;
 
-        // The search for the path verifies the signatures again. It is needed only in the rare case
-        // that an intermediate CA expires before the certificate.
+        // Path building verifies the signatures again, so only do it in the rare case that an
+        // intermediate CA expires before the leaf.
         if path::expiries(leaf, intermediates).len() > 1 {
             let path = path::best(leaf, intermediates, &self.roots, usage, now(), |_| 0);
             certificate.not_after = path.map_err(io::Error::other)?.validity.not_after;
@@ -232,24 +236,24 @@ impl LoadedCredentials {
         Ok(certificate)
     }
 
-    /// The number of trusted CAs.
+    /// Returns the number of trusted CAs.
     pub fn ca_count(&self) -> usize {
         self.roots.len()
     }
 
-    /// Whether these files trust every CA that `earlier` trusts.
+    /// Returns whether these credentials trust every CA that `earlier` does.
     pub fn trusts_all_cas_of(&self, earlier: &LoadedCredentials) -> bool {
         let mut cas = earlier.roots.roots.iter();
         cas.all(|ca| self.roots.roots.contains(ca))
     }
 
-    /// The public keys of all CAs in `ca.crt`, including expired ones.
+    /// Returns the public keys of all CAs in `ca.crt`, including expired ones.
     pub fn ca_keys(&self) -> impl Iterator<Item = &[u8]> {
         let cas = self.bundle.cas();
         cas.map(|ca| ca.0.subject_public_key_info.as_ref())
     }
 
-    /// The CA that an already verified client chains to.
+    /// Returns the CA that an already verified client chains to.
     pub fn issuing_ca(&self, client: &CertificateChain) -> Option<CaId> {
         let find =
             |anchor: &TrustAnchor<'static>| self.bundle.cas().find(|ca| *ca.0 == *anchor).cloned();
@@ -271,7 +275,7 @@ impl LoadedCredentials {
         find(&path.ok()?.ca)
     }
 
-    /// When `ca` expires, in seconds since 1970, if it is due for renewal and has a successor.
+    /// Returns when `ca` expires, in Unix seconds, if it's due for renewal and has a successor.
     pub fn retiring_ca_expiry(&self, ca: &CaId) -> Option<u64> {
         let validity = self.bundle.validity_of(&ca.0);
         let is_retiring =
@@ -279,7 +283,7 @@ impl LoadedCredentials {
         is_retiring.then_some(validity.not_after)
     }
 
-    /// Whether a client with these certificates could connect now.
+    /// Returns whether a client presenting this chain would currently be accepted.
     pub fn accepts(&self, client: &CertificateChain) -> bool {
         let Some((certificate, intermediates)) = client.0.split_first() else {
             return false;
@@ -293,15 +297,15 @@ impl LoadedCredentials {
         verified.is_ok()
     }
 
-    /// The expiry of the CA that has signed the certificate, in seconds since 1970.
+    /// Returns when this certificate's CA expires, in Unix seconds.
     pub fn ca_not_after(&self) -> u64 {
         self.bundle.validity_of(&self.ca).not_after
     }
 
-    /// The time from which all processes should trust the next CA, in seconds since 1970.
+    /// Returns the deadline for trusting a successor CA, in Unix seconds.
     ///
-    /// Returns `u64::MAX` if nothing is due: this process trusts the next CA already, and its
-    /// certificate does not outlast the current CA.
+    /// Returns `u64::MAX` if a successor is already trusted and this certificate doesn't outlive
+    /// its current CA.
     pub fn ca_renewal_due(&self) -> u64 {
         let ca = self.bundle.validity_of(&self.ca);
         if self.bundle.outlasts(ca.not_after) && self.certificate.not_after <= ca.not_after {
@@ -310,7 +314,7 @@ impl LoadedCredentials {
         renewal_due(ca)
     }
 
-    /// The settings for a connection to a server that must prove `expected`.
+    /// Builds a client configuration that requires the server to authenticate as `expected`.
     pub fn client_config(&self, expected: Expected) -> Result<ClientConfig, rustls::Error> {
         let verifier = ServerVerifier {
             roots: Arc::clone(&self.roots),
@@ -332,24 +336,24 @@ impl LoadedCredentials {
         Ok(config)
     }
 
-    /// The settings for one accepted connection.
+    /// Builds the server configuration for a single connection.
     ///
-    /// `protocols` are offered with ALPN. With `allow_anonymous`, clients without a certificate are
-    /// accepted. `rejected_identity` receives the identity of the client if its certificate has
-    /// expired or was revoked.
+    /// `protocols` are offered through ALPN, and `allow_anonymous` makes client certificates
+    /// optional. If the client's certificate is expired or revoked, its identity is stored in
+    /// `rejected_identity`.
     pub(crate) fn server_config(
         &self,
         protocols: &[&str],
         allow_anonymous: bool,
         rejected_identity: &Arc<OnceLock<Identity>>,
     ) -> Result<ServerConfig, ServerConfigError> {
-        // `ClientVerifier` refuses expired and revoked certificates only with TLS 1.3.
+        // TLS 1.3 is required because `ClientVerifier` doesn't enforce expiry or revocation on 1.2.
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(self.client_verifier(allow_anonymous, rejected_identity)?)
             .with_cert_resolver(Arc::clone(&self.key) as _);
 
-        // Sessions are not resumed, because that would skip the verification of the client.
+        // Disable session resumption, which would skip client verification.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         config.max_fragment_size = Some(RECORD_BYTES);
@@ -382,18 +386,19 @@ impl LoadedCredentials {
     }
 }
 
-/// When a CA becomes due for renewal, in seconds since 1970.
+/// Returns when a CA becomes due for renewal, in Unix seconds.
 fn renewal_due(ca: Validity) -> u64 {
     ca.not_after - (ca.lifetime() / 3).min(CA_RENEWAL_TIME.as_secs())
 }
 
-/// Whether a certificate can have this name: a DNS name, also `*.NAME`, or an IP address.
+/// Returns whether `name` is a valid DNS name, wildcard (`*.NAME`) or IP address.
 pub fn is_host(name: &str) -> bool {
     ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok()
 }
 
-/// The name of a server for TLS. Hosts that are neither a DNS name nor an IP address cannot be
-/// verified by name.
+/// Converts `host` to a TLS server name.
+///
+/// An invalid host becomes a placeholder address, so that server can't be verified by hostname.
 pub fn server_name(host: &str) -> ServerName<'static> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     match ServerName::try_from(host.to_owned()) {

@@ -1,4 +1,4 @@
-//! Makes a CA and certificates, for clusters without a CA of their company.
+//! Generates a CA and issues certificates, for deployments without an existing PKI.
 
 use std::fs;
 use std::io::{self, Write};
@@ -17,15 +17,17 @@ use crate::certificate::CLOCK_SKEW;
 use crate::credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::roles::{Role, TRUST_DOMAIN};
 
-/// An open directory. On Linux, its [`path`](Self::path) keeps leading to this directory, even if
-/// another user renames or replaces the directory meanwhile.
+/// An open directory handle.
+///
+/// On Linux, [`path`](Self::path) keeps referring to the same directory even if another user
+/// renames or replaces it.
 #[derive(Debug)]
 pub struct OpenDirectory {
     _file: fs::File,
     path: PathBuf,
 }
 
-/// The key of the CA. It stays on the machine of the operator.
+/// File name of the CA's private key, which should never leave the operator's machine.
 pub const CA_KEY_FILE: &str = "ca.key";
 
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -37,7 +39,7 @@ pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// A certificate and its key, as PEM.
+/// A PEM-encoded certificate, along with its key and CA.
 #[derive(Debug)]
 pub struct IssuedCertificate {
     certificate: String,
@@ -61,7 +63,7 @@ impl OpenDirectory {
 }
 
 impl Authority {
-    /// Creates a CA.
+    /// Generates a self-signed CA that is valid for 10 years.
     pub fn new() -> Result<Authority, rcgen::Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = ca_parameters(&key)?;
@@ -72,7 +74,7 @@ impl Authority {
         })
     }
 
-    /// Reads a CA that [`Authority::write`] wrote.
+    /// Loads a CA saved by [`Authority::write`].
     pub fn read(directory: &Path) -> Result<Authority, TlsError> {
         let read = |name| {
             let path = directory.join(name);
@@ -97,12 +99,12 @@ impl Authority {
         })
     }
 
-    /// Whether a directory has a `ca.crt`, but without this CA.
+    /// Returns whether `directory` contains a `ca.crt` that doesn't include this CA.
     pub fn is_missing_in(&self, directory: &Path) -> bool {
         read_cas(directory).is_some_and(|cas| !cas.contains(self.certificate.trim()))
     }
 
-    /// Writes the CA to a directory, which must not have one.
+    /// Saves the CA to `directory`, failing if it already contains one.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         create_private_directory(directory)?;
         write_new(
@@ -113,8 +115,9 @@ impl Authority {
         sync_directory(directory)
     }
 
-    /// Issues a certificate that proves `role`. `hosts`: DNS names and IP addresses, for clients
-    /// that verify them.
+    /// Issues a certificate for `role`.
+    ///
+    /// `hosts` lists the DNS names and IP addresses to include for clients that verify hostnames.
     pub fn issue(
         &self,
         role: &Role,
@@ -149,7 +152,7 @@ impl Authority {
 }
 
 impl IssuedCertificate {
-    /// The names and contents of `ca.crt`, `tls.key` and `tls.crt`.
+    /// Returns the names and contents of `ca.crt`, `tls.key` and `tls.crt`.
     pub fn files(&self) -> [(&'static str, &str); 3] {
         [
             (CA_FILE, &self.ca),
@@ -158,12 +161,15 @@ impl IssuedCertificate {
         ]
     }
 
-    /// Writes `tls.crt`, `tls.key` and `ca.crt` to a directory. Replaces earlier files, each at
-    /// once. Keeps their owner, and further CAs if the directory trusts this one already.
+    /// Writes `tls.crt`, `tls.key` and `ca.crt` to `directory`.
+    ///
+    /// Each file is replaced atomically and keeps its owner. Other CAs in `ca.crt` are preserved if
+    /// it already includes this one.
     ///
     /// # Errors
-    /// A file cannot be written, or the directory belongs to another user, or all users can write
-    /// to it. They could read the key, or add a CA. The group of the directory is trusted.
+    ///
+    /// Fails on I/O errors, or if the directory is world-writable or owned by another non-root
+    /// user, who could then steal the key or add a CA. Group write access is allowed.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         create_private_directory(directory)?;
         let directory = OpenDirectory::open(directory)?;
@@ -172,8 +178,9 @@ impl IssuedCertificate {
         self.renew(directory.path())
     }
 
-    /// Like [`IssuedCertificate::write`], for a directory that has a valid certificate of the same role. It
-    /// can belong to another user, if that user has the key of this certificate.
+    /// Like [`IssuedCertificate::write`], but allows a directory owned by another user.
+    ///
+    /// Only use this if the directory already holds a valid certificate and key for the same role.
     pub fn renew(&self, directory: &Path) -> io::Result<()> {
         let trusted = self.trusted_in(directory);
         let files = [
@@ -184,31 +191,35 @@ impl IssuedCertificate {
         replace_files(directory, &files)
     }
 
-    /// The CAs that a directory should trust, in PEM. These are its current CAs if they include the
-    /// CA of this certificate, and otherwise only that CA.
+    /// Returns the PEM bundle to write to the directory's `ca.crt`.
+    ///
+    /// This is the existing bundle if it includes the issuing CA, and just the issuing CA
+    /// otherwise.
     pub fn trusted_in(&self, directory: &Path) -> String {
         let trusted = read_cas(directory).filter(|cas| cas.contains(self.ca.trim()));
         trusted.unwrap_or_else(|| self.ca.clone())
     }
 }
 
-/// Replaces files, each given by its name and contents. A file keeps its owner, and only the owner
-/// can read it. All files are written before the first one is renamed, so that a full disk cannot
-/// leave a new key beside an old certificate.
+/// Replaces files in `directory`, given as `(name, contents)` pairs.
+///
+/// Each file keeps its owner and is readable only by that owner. All files are staged before any is
+/// renamed, so a full disk can't leave a new key with an old certificate.
 ///
 /// # Errors
-/// A file cannot be written or renamed.
+///
+/// Fails if a file can't be written or renamed.
 pub fn replace_files(directory: &Path, files: &[(&str, &[u8])]) -> io::Result<()> {
     let temporary = |name: &str| directory.join(format!(".{name}.new"));
     for (name, contents) in files {
         let new = temporary(name);
-        // An interrupted run may have left this file. If it cannot be removed, `write_new` fails.
+        // Clean up after an interrupted run. If this fails, `write_new` reports the error.
         let _ = fs::remove_file(&new);
         let _file = write_new(&new, contents)?;
 
-        // Root may renew the files of a service, so the new file gets the owner of the old one. The
-        // owner is set on the open file, because the user of the service could replace the path by
-        // a link to any other file. If that fails, the file keeps belonging to this user.
+        // Preserve the owner (best effort), since root may be renewing a service's files. Use the
+        // file descriptor, because the service's user could swap the path for a symlink to any
+        // other file.
         #[cfg(unix)]
         if let Ok(old) = fs::symlink_metadata(directory.join(name)) {
             use std::os::unix::fs::{MetadataExt as _, fchown};
@@ -222,8 +233,8 @@ pub fn replace_files(directory: &Path, files: &[(&str, &[u8])]) -> io::Result<()
     sync_directory(directory)
 }
 
-/// The parameters of a CA. Its name has a part of the public key, so that CAs of different clusters
-/// have different names.
+/// Returns a CA's certificate parameters. The name includes part of the public key to make it
+/// unique.
 fn ca_parameters(key: &KeyPair) -> Result<CertificateParams, rcgen::Error> {
     let id: String = key
         .public_key_raw()
@@ -251,7 +262,7 @@ fn set_lifetime(parameters: &mut CertificateParams, from: SystemTime, lifetime: 
     parameters.not_after = from + lifetime;
 }
 
-/// Creates a directory that only this user can read.
+/// Creates a directory that only the current user can access.
 fn create_private_directory(directory: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
@@ -260,16 +271,15 @@ fn create_private_directory(directory: &Path) -> io::Result<()> {
     builder.create(directory)
 }
 
-/// The `ca.crt` of a directory. `None`: it has none.
+/// Reads a directory's `ca.crt`, returning `None` if it's missing or unreadable.
 fn read_cas(directory: &Path) -> Option<String> {
     let cas = ca_file::read(&directory.join(CA_FILE)).ok()?;
     String::from_utf8(cas).ok()
 }
 
-/// Checks that a directory belongs to this user or to root, and is not writable by all users.
+/// Checks that a directory is owned by the current user or root, and isn't world-writable.
 ///
-/// Its group may write to it, because many systems give each user a group of their own and create
-/// directories with the mode 775.
+/// Group write access is allowed because many systems use per-user groups and default to mode 775.
 #[cfg(unix)]
 fn check_is_private(directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::MetadataExt as _;
@@ -282,12 +292,13 @@ fn check_is_private(directory: &Path) -> io::Result<()> {
         Ok(())
     } else {
         Err(io::Error::other(
-            "other users can write to this directory, so they could read the key; name a new directory",
+            "the directory is writable by other users, who could steal the key; choose a new \
+             directory",
         ))
     }
 }
 
-/// Writes a file that only this user can read. Fails if it exists.
+/// Creates a file that only the current user can read, failing if it already exists.
 fn write_new(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<fs::File> {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);
@@ -300,7 +311,7 @@ fn write_new(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<fs::File> {
     Ok(file)
 }
 
-/// Makes the names in a directory durable, so that a power failure cannot undo a renewal.
+/// Flushes directory entries to disk, so that a power failure can't undo a renewal.
 fn sync_directory(directory: &Path) -> io::Result<()> {
     // Windows cannot open a directory as a file.
     if cfg!(unix) {

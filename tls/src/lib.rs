@@ -1,12 +1,16 @@
-//! TLS for replicas, clients and instances: certificate files that can change, identities, roles,
-//! and connections.
+//! Mutual TLS for Trimtab's replicas, clients and instances.
 //!
-//! [`Credentials`] reads three files of a directory, and reads them again when they change. The
-//! other modules make decisions without I/O.
+//! [`Credentials`] loads a certificate, key and CA bundle from a directory and reloads them when
+//! they change. The [`accept`] and [`connect`] modules use them to establish TLS 1.3 connections. A
+//! peer's certificate determines its [`Identity`], which a [`RoleMapping`] turns into a [`Role`]
+//! for authorization.
+//!
+//! To keep a missed renewal from causing an immediate outage, expired certificates still pass the
+//! handshake for a grace period. Revoked identities never do.
 
 #![allow(
     missing_docs,
-    reason = "this crate is no library for others: a comment stands where a name does not say enough"
+    reason = "internal crate: items are only documented where the name isn't enough"
 )]
 
 pub mod accept;

@@ -1,4 +1,4 @@
-//! A socket that reads only a limited number of bytes until its handshake has ended.
+//! A socket wrapper that limits how much a client can send during the TLS handshake.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -7,15 +7,16 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// What a client may send in a handshake. rustls keeps several messages of up to 64 KiB each, and
-/// a client needs no key to send them. This leaves 16 KiB for a certificate chain.
+/// Maximum handshake size, which leaves 16 KiB for the certificate chain.
+///
+/// Without a limit, an unauthenticated client could make rustls buffer several 64 KiB messages.
 const HANDSHAKE_BYTES_MAX: usize = 40 << 10;
 
-/// The socket below an accepted TLS connection.
+/// The TCP socket underlying an accepted TLS connection.
 #[derive(Debug)]
 pub struct LimitedSocket {
     socket: TcpStream,
-    /// The number of bytes that may still be read. `None` after the handshake.
+    /// The remaining read budget in bytes, or `None` once the handshake is complete.
     remaining: Option<usize>,
 }
 
@@ -29,12 +30,12 @@ impl LimitedSocket {
         self.remaining = None;
     }
 
-    /// The underlying socket.
+    /// Returns a reference to the underlying socket.
     pub fn get_ref(&self) -> &TcpStream {
         &self.socket
     }
 
-    /// The underlying socket.
+    /// Returns a mutable reference to the underlying socket.
     pub fn get_mut(&mut self) -> &mut TcpStream {
         &mut self.socket
     }
@@ -47,7 +48,7 @@ impl AsyncRead for LimitedSocket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.remaining == Some(0) {
-            let message = format!("the TLS handshake has more than {HANDSHAKE_BYTES_MAX} bytes");
+            let message = format!("the client sent more than {HANDSHAKE_BYTES_MAX} bytes during the TLS handshake");
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, message)));
         }
 

@@ -1,7 +1,7 @@
-//! Finds the paths from a certificate to the trusted CAs, and the time in which each is valid.
+//! Builds certification paths to trusted CAs and computes their validity periods.
 //!
-//! A certificate may come with intermediate CAs that are on no valid path, such as an old
-//! cross-signed one. Their validity does not count.
+//! A chain can include unused intermediates, such as an old cross-signed CA. Their dates must not
+//! affect the result.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -15,15 +15,16 @@ use crate::certificate::Validity;
 use crate::directory::CA_FILE;
 use crate::provider::PROVIDER;
 
-/// Maximum number of intermediate CAs that a certificate may come with. The time to find a path
-/// among them grows exponentially: with 4 it takes milliseconds, with 10 seconds. Anyone can send
-/// them, before anything is verified.
+/// Maximum number of intermediate CAs in a chain.
+///
+/// Unauthenticated peers control the chain, and path building is exponential: 4 intermediates take
+/// milliseconds, but 10 take seconds.
 const INTERMEDIATES_MAX: usize = 4;
 
 /// A verified path from a certificate to a trusted CA.
 #[derive(Debug)]
 pub(crate) struct Path {
-    /// The time in which the certificate and all intermediate CAs of the path are valid.
+    /// The period during which the leaf and every intermediate on the path are valid.
     pub(crate) validity: Validity,
     pub(crate) ca: TrustAnchor<'static>,
 }
@@ -31,27 +32,29 @@ pub(crate) struct Path {
 /// Why a certificate has no valid path.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PathError {
-    #[error("its certificate comes with {0} intermediate CAs; the maximum is {INTERMEDIATES_MAX}")]
+    #[error("the certificate chain contains {0} intermediate CAs (maximum {INTERMEDIATES_MAX})")]
     TooManyIntermediates(usize),
     #[error(
-        "its extended key usage lacks {0}, or that of an intermediate CA does. Let the CA issue it for both serverAuth and clientAuth"
+        "the certificate or an intermediate CA lacks {0} in its extended key usage; reissue it \
+         with both serverAuth and clientAuth"
     )]
     KeyUsage(&'static str),
     #[error(
-        "no CA of {CA_FILE} has signed it, or an intermediate CA is missing after it in this file"
+        "the certificate is not signed by a CA in {CA_FILE}, or its chain is missing an \
+         intermediate CA"
     )]
     UnknownIssuer,
-    #[error("an intermediate CA is not valid at any time at which the certificate is")]
+    #[error("the validity periods of the certificate and an intermediate CA do not overlap")]
     NeverValid,
-    #[error("the name constraints of its CA do not allow its names")]
+    #[error("the certificate violates its CA's name constraints")]
     NameConstraints,
-    #[error("its first certificate is that of a CA; put the certificate of the process first")]
+    #[error("the chain starts with a CA certificate; put the leaf certificate first")]
     IsCa,
-    #[error("it is not a valid certificate: {0}")]
+    #[error("invalid certificate: {0}")]
     Other(Error),
 }
 
-/// The side of a connection that shows a certificate.
+/// Which side of the connection presents the certificate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Usage {
     Client,
@@ -65,8 +68,10 @@ pub(crate) fn check_count(intermediates: &[CertificateDer<'_>]) -> Result<(), Pa
     }
 }
 
-/// The times at which a path can expire, the latest first. A path expires with the first of its
-/// certificates, so these are the expiry of `certificate` and the earlier ones of `intermediates`.
+/// Returns every time at which a path could expire, latest first.
+///
+/// A path expires as soon as any of its certificates does, so the candidates are the leaf's expiry
+/// and any earlier intermediate expiries.
 pub(crate) fn expiries(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -89,8 +94,8 @@ pub(crate) fn expiries(
 
 /// Returns the best path from `certificate` to one of `roots`.
 ///
-/// Of the paths whose validity has begun at `now`, the best one expires last. If none has begun,
-/// the best one begins first. Between equal paths, the one with the greater `ca_expiry` wins.
+/// Among paths that became valid by `now`, this picks the one that expires last. If there are none,
+/// it picks the one that becomes valid first. Ties go to the later `ca_expiry`.
 pub(crate) fn best(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -103,16 +108,15 @@ pub(crate) fn best(
     let parsed = EndEntityCert::try_from(certificate).map_err(PathError::Other)?;
 
     let found = RefCell::new(Vec::new());
-    // webpki stops at the first path that this callback accepts. To see all paths, the callback
-    // stores each one and then returns an error.
+    // webpki stops at the first accepted path, so record and reject each one to enumerate them all.
     let collect = |path: &VerifiedPath<'_>| {
         found.borrow_mut().extend(Path::from_verified(path));
         Err(Error::UnknownIssuer)
     };
 
     let mut cause = None;
-    // webpki finds only the paths that are valid at one given time. A path that is ever valid is
-    // valid in its last second, so a search at each expiry finds all paths.
+    // webpki only finds paths that are valid at a given instant. Every usable path is valid in its
+    // final second, so searching at each expiry finds them all.
     for expiry in expiries(certificate, intermediates) {
         let verified = parsed.verify_for_usage(
             PROVIDER.signature_verification_algorithms.all,
@@ -158,7 +162,7 @@ impl Usage {
         }
     }
 
-    /// The error for a certificate that does not allow this usage.
+    /// Returns the error for a certificate that doesn't allow this usage.
     pub(crate) fn missing(self) -> PathError {
         PathError::KeyUsage(match self {
             Usage::Client => "clientAuth",
@@ -166,13 +170,12 @@ impl Usage {
         })
     }
 
-    /// Translates an error of webpki. Returns `None` if the error says only that the path is not
-    /// valid at the time of the verification, because the path may be valid at another time.
+    /// Converts a webpki error, ignoring date errors because the path may be valid at another time.
     fn cause(self, error: Error) -> Option<PathError> {
         let cause = match error {
             Error::CertExpired { .. } | Error::CertNotValidYet { .. } => return None,
             Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => self.missing(),
-            // The signature is invalid if an unknown CA has the same name as a trusted one.
+            // An unknown CA with the same name as a trusted one shows up as an invalid signature.
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => PathError::UnknownIssuer,
             Error::NameConstraintViolation => PathError::NameConstraints,
             Error::CaUsedAsEndEntity => PathError::IsCa,

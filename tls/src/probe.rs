@@ -1,4 +1,4 @@
-//! TLS connections of health checks.
+//! TLS connections for health checks.
 
 use std::io;
 use std::sync::Arc;
@@ -16,19 +16,20 @@ use crate::path::Usage;
 use crate::provider::PROVIDER;
 use crate::verify::Expected;
 
-/// A connection whose handshake is complete.
+/// An established health check connection.
 #[derive(Debug)]
 pub struct Probe {
     pub stream: TlsStream<TcpStream>,
-    /// Whether the server has chosen HTTP/2.
+    /// Whether HTTP/2 was negotiated.
     pub is_http2: bool,
-    /// The certificate of the server, if it was verified.
+    /// The server's certificate, if it was verified.
     pub certificate: Option<Certificate>,
 }
 
-/// Connects to a server that must prove the identity of `credentials`, as its callers demand.
-/// Without `credentials`, it accepts any certificate, so send no secret. `protocols` are the
-/// offered ALPN names.
+/// Performs a health check handshake, offering `protocols` through ALPN.
+///
+/// The server must have the same identity as `credentials`, which is what its callers will expect.
+/// Without `credentials`, any certificate is accepted, so don't send secrets over the connection.
 pub async fn connect(
     stream: TcpStream,
     host: &str,
@@ -71,7 +72,7 @@ fn unverified() -> Result<ClientConfig, Error> {
         .with_no_client_auth())
 }
 
-/// Accepts each server.
+/// Accepts any server certificate.
 #[derive(Debug)]
 struct NoVerifier;
 

@@ -1,8 +1,8 @@
-//! The cryptography of all connections.
+//! The rustls crypto provider used for all connections.
 
 #![allow(
     deprecated,
-    reason = "rustls advises against `ring`, but the program has chosen it"
+    reason = "rustls deprecates `ring`, but applications can still opt in to it"
 )]
 
 use std::sync::{Arc, LazyLock};
@@ -14,12 +14,11 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::ring::default_provider;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-/// The provider of this crate. It is passed to rustls each time, because the program may have
-/// installed another default provider.
+/// The crypto provider. Always passed explicitly, since the application may install a different
+/// default.
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = default_provider();
-    // The first cipher suite is the preferred one. AES-128 is moved there, because it takes less
-    // CPU time, and no known attack breaks it.
+    // Prefer AES-128, which uses less CPU and has no known practical attacks.
     let is_slower =
         |suite: &SupportedCipherSuite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256;
     provider.cipher_suites.sort_by_key(is_slower);

@@ -1,4 +1,4 @@
-//! The role of an identity. It decides what its owner may do.
+//! Maps certificate identities to the roles that determine their permissions.
 
 mod groups;
 
@@ -11,48 +11,48 @@ use crate::certificate::Identity;
 /// The trust domain of the identities that `trimtab cert` issues.
 pub const TRUST_DOMAIN: &str = "trimtab";
 
-/// The placeholder of a mapping. It stands for one whole segment.
+/// The placeholder in a role mapping, which captures one whole segment.
 const NAME: &str = "{name}";
 
-/// What the owner of a certificate is to the registry.
+/// A client's role, which determines its permissions.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Role {
-    /// The replica with this id. `None`: any replica, if all of them share an identity.
+    /// The replica with this ID, or `None` if all replicas share one identity.
     Replica(Option<u64>),
-    /// An instance of this service, or a process that only calls others.
+    /// A process belonging to this service, whether it serves requests or only sends them.
     Service(Arc<str>),
-    /// A person that runs the registry.
+    /// A registry administrator.
     Operator(Arc<str>),
-    /// A deploy script, or a team, that may change these services. Never empty.
+    /// A deploy script or team that may change the listed services. The list is never empty.
     ///
-    /// Slashes separate them in the identity, because a SPIFFE ID cannot have commas.
+    /// In the identity, services are separated by slashes because SPIFFE IDs can't contain commas.
     Deployer(Vec<Arc<str>>),
-    /// A job that may only save snapshots. The name tells jobs apart.
+    /// A named backup job, which may only save snapshots.
     Backup(Arc<str>),
-    /// The sync of the source with this name. It sets the instances of that source.
+    /// The sync controller that manages this source's instances.
     Source(Arc<str>),
-    /// A proxy that logs users in. It has no rights itself: each request has the role of its user.
+    /// An authenticating proxy. It has no permissions of its own; each request uses its user's
+    /// role.
     Proxy(Arc<str>),
-    /// May only read. The name tells readers apart, so that one can be revoked.
+    /// A read-only client. Naming readers lets them be revoked individually.
     Reader(Option<Arc<str>>),
 }
 
-/// Finds the role of an identity. Mappings come first, then the identities that `trimtab cert`
-/// issues.
+/// Resolves identities to roles. Configured mappings take precedence over the built-in scheme.
 #[derive(Clone, Debug, Default)]
 pub struct RoleMapping {
     mappings: Vec<Mapping>,
     groups: Vec<GroupMapping>,
-    /// The trust domain of the replicas.
+    /// This process's trust domain.
     trust_domain: Option<Arc<str>>,
-    /// Whether `replica/ID`, `service/NAME` and `operator/NAME` of this domain are roles. A company
-    /// with a scheme of its own could use such ids for something else.
+    /// Whether paths such as `operator/NAME` in this trust domain imply a role. Disabled when our
+    /// own identity uses a custom scheme, where such paths could mean something else.
     has_builtin_roles: bool,
 }
 
 #[derive(Clone, Debug)]
 struct Mapping {
-    /// A valid role. It may have the placeholder.
+    /// A validated role, which may contain the `{name}` placeholder.
     role: String,
     pattern: String,
 }
@@ -61,30 +61,40 @@ struct Mapping {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
     #[error(
-        "{0:?} is no identity; write spiffe://corp/ns/shop/sa/cart, dns:cart.corp, or the role of a certificate that `trimtab cert` made: service/cart"
+        "invalid identity {0:?}; expected a URI (spiffe://corp/ns/shop/sa/cart), a DNS name \
+         (dns:cart.corp) or a `trimtab cert` role (service/cart)"
     )]
     Identity(String),
     #[error(
-        "{0:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1"
+        "invalid role {0:?}; expected a role such as service/catalog, deployer/cart/catalog, \
+         operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1"
     )]
     Role(String),
     #[error(
-        "{0:?}: write ROLE=PATTERN, for example service/{{name}}=spiffe://corp/ns/*/sa/{{name}}"
+        "invalid role mapping {0:?}: expected ROLE=PATTERN, such as \
+         service/{{name}}=spiffe://corp/ns/*/sa/{{name}}"
     )]
     Syntax(String),
-    #[error("{0:?}: a pattern begins with spiffe://, dns: or group:")]
+    #[error("invalid role mapping {0:?}: the pattern must start with spiffe://, dns: or group:")]
     Scheme(String),
-    #[error("{0:?}: {{name}} and * stand for a whole segment between two separators")]
+    #[error("invalid role mapping {0:?}: {{name}} and * must each be a whole segment")]
     PartialSegment(String),
-    #[error("{0:?}: {{name}} must be both in the role and once in the pattern, or in neither")]
+    #[error("invalid role mapping {0:?}: if {{name}} is used, it must appear in the role and exactly \
+         once in the pattern")]
     UnmatchedPlaceholder(String),
-    #[error("{0:?}: write reader, deployer/SERVICE or operator, and then =group:NAME")]
+    #[error("invalid role mapping {0:?}: expected ROLE=group:NAME, where ROLE is reader, \
+         deployer/SERVICE or operator")]
     Group(String),
 }
 
 impl RoleMapping {
-    /// `own_identity` is the identity of this process. Each of `mappings` is ROLE=PATTERN, for example
-    /// `service/{name}=spiffe://corp/ns/*/sa/{name}`.
+    /// Parses `ROLE=PATTERN` mappings, such as `service/{name}=spiffe://corp/ns/*/sa/{name}`.
+    ///
+    /// `own_identity` is this process's identity, which determines the trust domain.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a mapping is malformed.
     pub fn new(own_identity: &Identity, mappings: &[String]) -> Result<RoleMapping, MappingError> {
         let groups = mappings
             .iter()
@@ -101,13 +111,15 @@ impl RoleMapping {
         })
     }
 
-    /// The role of an identity that `trimtab cert` issued.
+    /// Returns the role encoded in an identity issued by `trimtab cert`.
     pub fn builtin(identity: &Identity) -> Option<Role> {
         builtin_role(identity)
     }
 
-    /// The role of an identity. An identity of this trust domain that has no other role is a
-    /// reader. Returns `None` if the identity is outside the trust domain and no mapping names it.
+    /// Returns an identity's role.
+    ///
+    /// Unrecognized identities are readers if they're in our trust domain, and have no role
+    /// otherwise.
     pub fn role(&self, identity: &Identity) -> Option<Role> {
         for mapping in &self.mappings {
             if let Some(role) = identity.names().find_map(|name| mapping.role_for(&name)) {
@@ -130,7 +142,7 @@ impl RoleMapping {
     }
 }
 
-/// Reads an identity, or the role of one that `trimtab cert` issues: `service/cart`.
+/// Parses a full identity, or a `trimtab cert` role such as `service/cart` as shorthand for one.
 pub fn parse_identity(text: &str) -> Result<Identity, MappingError> {
     if text.contains("://") || text.starts_with("dns:") {
         return Ok(text.into());
@@ -139,7 +151,7 @@ pub fn parse_identity(text: &str) -> Result<Identity, MappingError> {
     Ok(format!("spiffe://{TRUST_DOMAIN}/{role}").as_str().into())
 }
 
-/// The role of an identity that `trimtab cert` issued: `spiffe://DOMAIN/replica/1`, for example.
+/// Parses a SPIFFE ID's path as a role, as in `spiffe://DOMAIN/replica/1`.
 fn builtin_role(identity: &Identity) -> Option<Role> {
     let (_, path) = identity
         .as_str()
@@ -149,8 +161,10 @@ fn builtin_role(identity: &Identity) -> Option<Role> {
 }
 
 impl Role {
-    /// Reads `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `source/NAME`,
-    /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `proxy/NAME`, `reader/NAME` or `reader`.
+    /// Parses a role.
+    ///
+    /// Accepts `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `source/NAME`,
+    /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `proxy/NAME`, `reader/NAME` and `reader`.
     pub fn parse(text: &str) -> Result<Role, MappingError> {
         let invalid = || MappingError::Role(text.to_owned());
         let is_name =
@@ -164,7 +178,8 @@ impl Role {
             )),
             Some((_, name)) if !is_name(name) => Err(invalid()),
             Some(("replica", id)) => {
-                // An id has only one spelling, so that a revocation cannot be bypassed by another.
+                // Require the canonical form, so that `replica/01` can't bypass the revocation of
+                // `replica/1`.
                 let number = id.parse().ok();
                 let id = number.filter(|number: &u64| *number > 0 && number.to_string() == id);
                 id.map(|id| Role::Replica(Some(id))).ok_or_else(invalid)
@@ -229,14 +244,14 @@ impl Mapping {
         }
     }
 
-    /// The role that this mapping gives to `name`. Returns `None` if the pattern does not match.
+    /// Returns the role for `name`, or `None` if the pattern doesn't match.
     fn role_for(&self, name: &str) -> Option<Role> {
         let mut placeholder_value = "";
         let mut given = segments(name);
         for expected in segments(&self.pattern) {
             let segment = given.next()?;
-            // `*` and the placeholder match only plain names. Otherwise the owner of a wildcard
-            // certificate for `*.people.corp` would get the role of a person.
+            // Only let `*` and `{name}` match plain names, so that a wildcard certificate for
+            // `*.people.corp` doesn't get a user's role.
             let is_name = !segment.is_empty() && segment.chars().all(is_allowed);
             match expected {
                 "*" | NAME if !is_name => return None,
@@ -255,12 +270,12 @@ impl Mapping {
     }
 }
 
-/// Characters of names in roles.
+/// Returns whether a character is allowed in a role name.
 fn is_allowed(character: char) -> bool {
     character.is_ascii_alphanumeric() || "._-@".contains(character)
 }
 
-/// The parts of a URI between slashes, or those of a DNS name between dots.
+/// Splits a URI at slashes, or a DNS name at dots.
 fn segments(name: &str) -> impl Iterator<Item = &str> {
     let separators: &[char] = if name.starts_with("dns:") {
         &[':', '.']
@@ -284,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn identities_of_trimtab_cert_have_their_roles_in_their_trust_domain_only() {
+    fn builtin_roles_only_apply_in_own_trust_domain() {
         let own_identity = "spiffe://trimtab/replica/1";
         for (identity, expected) in [
             ("spiffe://trimtab/replica/2", Some("replica/2")),
@@ -308,7 +323,7 @@ mod tests {
                 "{identity}"
             );
         }
-        // A company with a scheme of its own.
+        // Built-in roles don't apply under a custom naming scheme.
         let own_identity = "spiffe://corp/ns/infra/sa/trimtab";
         assert_eq!(
             role(own_identity, &[], "spiffe://corp/operator/x").as_deref(),
@@ -317,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn mappings_give_roles_to_other_identities() {
+    fn mappings_assign_roles_to_custom_identities() {
         let own_identity = "spiffe://corp/ns/infra/sa/trimtab";
         let mappings = [
             "replica=spiffe://corp/ns/infra/sa/trimtab",
@@ -352,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_mapping_is_refused() {
+    fn rejects_invalid_mappings() {
         for invalid in [
             "service/{name}=dns:{name}-*.corp",
             "service/{name}=spiffe://corp/x",

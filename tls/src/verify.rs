@@ -1,4 +1,4 @@
-//! Verifies the certificate of the other side. Accepts an expired one for a grace period.
+//! Peer certificate verification, including revocation and a grace period for expired certificates.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -21,28 +21,27 @@ use crate::certificate::{Certificate, Identity};
 use crate::path;
 use crate::roles::{Role, RoleMapping};
 
-/// What a server must prove.
+/// The identity that a client requires from a server.
 #[derive(Clone, Debug)]
 pub enum Expected {
-    /// The server is a replica of the registry. `id` is the number of the replica, if the client
-    /// knows it.
+    /// The server must be a registry replica, with this `id` if one is given.
     ///
-    /// If `id` is not known, a certificate that is valid for the host name is accepted too, unless
-    /// it was issued for a reader or has a role with more rights than a reader.
+    /// Without an `id`, a certificate that matches the hostname is also accepted, unless it's known
+    /// to belong to another role.
     Replica { roles: RoleMapping, id: Option<u64> },
-    /// The server has exactly this identity.
+    /// The server must have exactly this identity.
     Identity(Identity),
-    /// The certificate is valid for the host name that the client connects to.
+    /// The certificate must match the hostname that the client connects to.
     HostName,
 }
 
 impl Expected {
-    /// Checks that `certificate` belongs to the expected server. The caller verifies its signature.
+    /// Checks that `certificate` belongs to the expected server, without verifying its signature.
     fn check(&self, certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
         let check_host = || verify_server_name(&ParsedCertificate::try_from(certificate)?, host);
         let identity = match Certificate::parse(certificate) {
             Ok(parsed) => parsed.identity,
-            // A certificate needs no identity to prove a host name, which may be an IP address.
+            // A certificate with only IP addresses has no identity, but can still match the host.
             Err(_) if matches!(self, Expected::HostName) => return check_host(),
             Err(error) => return Err(certificate_error(error)),
         };
@@ -69,25 +68,24 @@ impl Expected {
     }
 }
 
-/// What follows from the identity of a server that must be a replica.
+/// The result of checking whether a server's identity belongs to a replica.
 enum ReplicaVerdict {
-    /// The identity is that of the expected replica.
+    /// The identity belongs to the expected replica.
     Accept,
-    /// The identity does not decide. The certificate must be valid for the host name.
+    /// The identity is inconclusive, so fall back to hostname verification.
     CheckHostName,
-    /// The server is refused, whatever host names its certificate has.
+    /// Reject the server, even if its certificate matches the hostname.
     Reject,
 }
 
-/// Decides whether a server with `identity` may be the replica `expected_id`, or any replica if
-/// `expected_id` is `None`.
+/// Checks whether `identity` belongs to replica `expected_id`, or to any replica if that's `None`.
 fn check_replica(
     identity: &Identity,
     roles: &RoleMapping,
     expected_id: Option<u64>,
 ) -> ReplicaVerdict {
     match roles.role(identity) {
-        // All replicas share this identity, so there is no number to compare.
+        // All replicas share this identity, so there is no ID to compare.
         Some(Role::Replica(None)) => ReplicaVerdict::Accept,
 
         Some(Role::Replica(Some(id))) => {
@@ -98,15 +96,15 @@ fn check_replica(
             }
         }
 
-        // An identity that `roles` does not know is a reader in the trust domain of this process,
-        // and has no role outside of it. Such an identity may still be that of a replica.
+        // Unmapped identities default to reader inside our trust domain and to no role outside it.
+        // Either could still be a replica.
         Some(Role::Reader(None)) | None => {
-            // A certificate that was issued for a reader is refused. It may have a host name too,
-            // and its owner could then pose as the registry.
+            // A certificate issued specifically for a reader can include hostnames, but must not be
+            // able to impersonate the registry.
             if matches!(RoleMapping::builtin(identity), Some(Role::Reader(_))) {
                 return ReplicaVerdict::Reject;
             }
-            // A host name does not prove the number of a replica.
+            // A hostname can't establish a specific replica ID.
             if expected_id.is_some() {
                 return ReplicaVerdict::Reject;
             }
@@ -118,24 +116,24 @@ fn check_replica(
     }
 }
 
-/// The certificate is valid, but it belongs to another process.
+/// The certificate is valid but has an unexpected identity.
 #[derive(Debug, thiserror::Error)]
-#[error("the certificate there belongs to {found}, not to {expected}")]
+#[error("the server's certificate belongs to {found}, not to {expected}")]
 struct WrongIdentity {
     found: Identity,
     expected: String,
 }
 
-/// Wraps a reason to refuse a certificate for which rustls has no error of its own.
+/// Wraps a custom certificate error for rustls.
 fn certificate_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// Verifies a certificate, and accepts an expired one during its grace period.
+/// Verifies a certificate, accepting an expired one during its grace period.
 ///
-/// `verify` checks the certificate as of a given time, and is first called with `now`. If that
-/// fails, it is called with the last valid second of each path to a CA that has expired within the
-/// grace period. So the grace period excuses the expiry, and no other fault.
+/// `verify` checks the certificate as of a given time. If it fails at `now`, it's retried at the
+/// last valid second of each path that is still in its grace period. This waives the expiry while
+/// enforcing every other check.
 fn with_grace<T>(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -167,12 +165,11 @@ fn with_grace<T>(
         }
     }
 
-    // If the certificate was not valid before it expired either, the expiry is not why it is
-    // refused. The first error from before the expiry names the real fault.
+    // Prefer an error from before the expiry, since it shows the real reason for the rejection.
     Err(error_before_expiry.unwrap_or(error_now))
 }
 
-/// Verifies servers.
+/// Verifies a server's certificate chain, identity and revocation status.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
     pub(crate) roots: Arc<RootCertStore>,
@@ -203,8 +200,8 @@ impl ServerCertVerifier for ServerVerifier {
 
         self.expected.check(end_entity, host)?;
 
-        // A certificate without an identity gets here only with `Expected::HostName`. It cannot be
-        // revoked, because a revocation names an identity.
+        // Only `Expected::HostName` accepts certificates with no identity. Revocation is by
+        // identity, so it doesn't apply to them.
         match Certificate::parse(end_entity) {
             Ok(server) if self.revoked.contains(&server.identity) => {
                 Err(CertificateError::Revoked.into())
@@ -240,7 +237,7 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Identities whose certificates are not accepted. Clones share the set.
+/// The set of revoked identities, shared between clones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Revoked(Arc<watch::Sender<HashSet<Identity>>>);
 
@@ -257,7 +254,7 @@ impl Revoked {
         self.0.subscribe()
     }
 
-    /// Whether the whole identity is revoked, or one of its DNS names.
+    /// Returns whether the identity or any of its DNS names is revoked.
     pub(crate) fn contains(&self, identity: &Identity) -> bool {
         let identities = self.0.borrow();
         identities.contains(identity)
@@ -267,21 +264,20 @@ impl Revoked {
     }
 }
 
-/// How long a client with an expired certificate is remembered after its last attempt. gRPC clients
-/// try again after two minutes at most.
+/// How long to track an expired client after its last attempt. This exceeds gRPC's maximum
+/// reconnect backoff of two minutes.
 const EXPIRED_RETENTION: Duration = Duration::from_secs(180);
 
-/// The maximum number of clients with an expired certificate that are remembered.
+/// Maximum number of expired clients to track.
 const EXPIRED_CLIENTS_MAX: usize = 1_000;
 
-/// The clients that were refused because the grace period of their certificate is over. Clones
-/// share the map.
+/// Clients that were rejected because their grace period has ended. Shared between clones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ExpiredClients(Arc<Mutex<HashMap<Identity, ExpiredClient>>>);
 
 #[derive(Debug)]
 struct ExpiredClient {
-    /// The expiry of the client's certificate, in seconds since 1970.
+    /// When the client's certificate expired, in Unix seconds.
     not_after: u64,
     /// When the client last tried to connect.
     last_attempt: Instant,
@@ -307,13 +303,12 @@ impl ExpiredClients {
         }
     }
 
-    /// Forgets a client that was accepted. Either it has a new certificate, or the clock of this
-    /// process was wrong.
+    /// Stops tracking a client that connected successfully, after a renewal or a clock correction.
     fn remove(&self, identity: &Identity) {
         self.lock().remove(identity);
     }
 
-    /// The clients that tried to connect recently, each with the expiry of its certificate.
+    /// Returns the recently rejected clients and their certificate expiry times.
     pub(crate) fn recent(&self) -> Vec<(Identity, u64)> {
         self.lock()
             .iter()
@@ -327,35 +322,32 @@ impl ExpiredClients {
     }
 }
 
-/// Verifies the client of one connection, with rustls' own verifier.
+/// A per-connection client verifier that wraps rustls's own.
 ///
-/// rustls calls it in two steps:
+/// rustls verifies a client in two steps:
 ///
-/// 1. `verify_client_cert` gets the certificate. A certificate is public, so a stranger can send
-///    that of another client.
-/// 2. `verify_tls13_signature` gets the proof that the client has the key of the certificate.
+/// 1. `verify_client_cert` checks the certificate, which is public and could be sent by anyone.
+/// 2. `verify_tls13_signature` checks that the client holds the private key.
 ///
-/// A client whose certificate has expired or was revoked is refused in the second step, because the
-/// refusal is recorded under its identity. In the first step, a stranger could cause such a record.
-/// A certificate with any other fault is refused in the first step.
+/// Rejections for expiry or revocation are recorded against the client's identity, so they're
+/// deferred to step 2, where they can't be forged. All other problems are rejected in step 1.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
     pub(crate) max_grace: Duration,
     pub(crate) revoked: Revoked,
     pub(crate) expired: ExpiredClients,
-    /// The result of the first step, which the second step enforces.
+    /// The result of the certificate check, enforced after the signature check.
     pub(crate) verdict: OnceLock<Result<Certificate, Rejection>>,
-    /// Receives the identity of a client that has proven its key, but whose certificate has expired
-    /// or was revoked.
+    /// Set to the client's identity if it holds the key to an expired or revoked certificate.
     pub(crate) rejected_identity: Arc<OnceLock<Identity>>,
 }
 
-/// Why a client is refused.
+/// The reason a client was rejected.
 #[derive(Debug)]
 pub(crate) struct Rejection {
     error: Error,
-    /// The certificate, if its only fault is that it has expired or was revoked.
+    /// The certificate, if it's expired or revoked but otherwise valid.
     certificate: Option<Certificate>,
 }
 
@@ -369,7 +361,7 @@ impl From<Error> for Rejection {
 }
 
 impl ClientVerifier {
-    /// Checks the path of a certificate to a CA, its validity and its revocation. Records nothing.
+    /// Checks a certificate's chain, dates and revocation status without recording the result.
     pub(crate) fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -384,8 +376,8 @@ impl ClientVerifier {
         let certificate = Certificate::parse(end_entity).map_err(certificate_error);
 
         if let Err(error) = verified {
-            // An error about the expiry can hide other faults, such as an unknown CA. The identity
-            // in the certificate is believed only if the certificate was valid before it expired.
+            // An expiry error can mask other problems, such as an unknown CA. Only trust the
+            // identity if the certificate was valid before it expired.
             let has_expired = matches!(
                 error,
                 Error::InvalidCertificate(CertificateError::ExpiredContext { .. })
@@ -409,8 +401,10 @@ impl ClientVerifier {
         }
     }
 
-    /// Fails if the certificate has expired or was revoked, and records that. It must be called
-    /// when the client has proven that it has the key: nothing else refuses such a certificate.
+    /// Rejects and records an expired or revoked certificate.
+    ///
+    /// This must be called after the signature check, because nothing else rejects these
+    /// certificates.
     fn enforce_verdict(&self) -> Result<(), Error> {
         match self.verdict.get() {
             Some(Ok(certificate)) => {
@@ -433,7 +427,7 @@ impl ClientVerifier {
         self.rejected_identity
             .get_or_init(|| certificate.identity.clone());
 
-        // The list of expired clients shows who needs a new certificate. A revoked client does not.
+        // The list tracks clients that need a renewal, so leave out revoked ones.
         if rejection.error != CertificateError::Revoked.into() {
             self.expired.add(certificate.clone());
         }
@@ -460,9 +454,9 @@ impl ClientCertVerifier for ClientVerifier {
                 error,
                 certificate: None,
             }) => Err(error),
-            // The certificate is valid, or it has expired or was revoked. `Ok` does not admit the
-            // client yet. It lets the handshake go on to `verify_tls13_signature`, which refuses an
-            // expired or revoked certificate once the client has proven that it has the key.
+            // Returning `Ok` doesn't admit the client yet. If the certificate is expired or
+            // revoked, `verify_tls13_signature` rejects it after confirming that the client holds
+            // the key.
             verdict => {
                 self.verdict.get_or_init(|| verdict);
                 Ok(ClientCertVerified::assertion())
@@ -476,8 +470,9 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        // This is never called, because `LoadedCredentials::server_config` allows only TLS 1.3. To allow TLS
-        // 1.2, call `enforce_verdict` here too, or expired and revoked certificates are accepted.
+        // Unreachable, because `LoadedCredentials::server_config` only allows TLS 1.3. If you
+        // enable TLS 1.2, call `enforce_verdict` here too, or expired and revoked certificates will
+        // be accepted.
         self.inner
             .verify_tls12_signature(message, certificate, signature)
     }

@@ -1,11 +1,11 @@
-//! The identity and the dates of a certificate.
+//! Tests for parsing certificate identities and validity periods.
 
 #![allow(clippy::expect_used, reason = "a panic is a failed test")]
 
 use rcgen::{CertificateParams, KeyPair, SanType, date_time_ymd};
 use trimtab_tls::Certificate;
 
-/// The identity in a certificate with these names, or the error.
+/// Generates a certificate with these SANs and parses its identity.
 fn identity(uris: &[&str], dns_names: &[&str]) -> Result<String, String> {
     let uris = uris
         .iter()
@@ -24,7 +24,7 @@ fn identity(uris: &[&str], dns_names: &[&str]) -> Result<String, String> {
 }
 
 #[test]
-fn uri_comes_before_dns_names() {
+fn uri_takes_precedence_over_dns_names() {
     let cart = "spiffe://corp/ns/shop/sa/cart";
     assert_eq!(identity(&[cart], &["cart.corp"]).as_deref(), Ok(cart));
     let several = identity(&[cart, "spiffe://corp/other"], &[]);
@@ -36,13 +36,13 @@ fn uri_comes_before_dns_names() {
 }
 
 #[test]
-fn dns_names_have_one_spelling() {
+fn dns_names_are_normalized() {
     let names = ["web.corp", "Cart.corp", "cart.corp"];
     let expected = Ok("dns:cart.corp,web.corp".to_owned());
     assert_eq!(identity(&[], &names), expected);
 }
 
-/// A CA may verify DNS names, and take URIs from the request.
+/// A CA might verify DNS names but copy URIs from the signing request unchecked.
 #[test]
 fn uri_cannot_look_like_a_dns_name() {
     for uri in [
@@ -53,14 +53,14 @@ fn uri_cannot_look_like_a_dns_name() {
         "spiffe://corp/x\u{1b}[2J",
     ] {
         let rejected = identity(&[uri], &["cart.corp"]).expect_err(uri);
-        assert!(rejected.contains("its URI"), "{rejected}");
+        assert!(rejected.contains("the certificate's URI"), "{rejected}");
     }
 }
 
-/// X.509 has one format for dates before 2050, and another for later ones. Some CAs exceed the 20
-/// bytes that RFC 5280 allows for a serial number.
+/// X.509 encodes dates as UTCTime before 2050 and GeneralizedTime from then on. This also covers
+/// serial numbers longer than RFC 5280's 20 bytes, which some CAs issue.
 #[test]
-fn dates_of_both_formats_are_read() {
+fn parses_both_date_formats() {
     let mut parameters = CertificateParams::new(["cart.corp".to_owned()]).expect("a name");
     parameters.not_before = date_time_ymd(2000, 1, 1);
     parameters.not_after = date_time_ymd(2100, 1, 1);

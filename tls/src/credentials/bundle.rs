@@ -19,7 +19,7 @@ pub struct CaId(pub(super) Arc<TrustAnchor<'static>>);
 pub(super) struct Bundle(Vec<(CaId, Validity)>);
 
 impl Bundle {
-    /// `validities` must be in the same order as `roots`.
+    /// Creates a bundle. `validities` must be in the same order as `roots`.
     pub(super) fn new(roots: &RootCertStore, validities: Vec<Validity>) -> Bundle {
         let cas = roots.roots.iter().map(|ca| CaId(Arc::new(ca.clone())));
         Bundle(cas.zip(validities).collect())
@@ -29,7 +29,7 @@ impl Bundle {
         self.0.iter().map(|(ca, _)| ca)
     }
 
-    /// The validity of a CA. If it has several certificates, the one that expires last counts.
+    /// Returns a CA's validity period, using its last-expiring certificate if it has several.
     pub(super) fn validity_of(&self, anchor: &TrustAnchor<'_>) -> Validity {
         self.0
             .iter()
@@ -39,16 +39,16 @@ impl Bundle {
             .unwrap_or(Validity::UNLIMITED)
     }
 
-    /// Whether any CA expires later than `time`.
+    /// Returns whether any CA expires after `time`.
     pub(super) fn outlasts(&self, time: u64) -> bool {
         self.0.iter().any(|(_, validity)| validity.not_after > time)
     }
 
-    /// The CAs to trust at `now`: all except those past their grace period.
+    /// Returns the CAs to trust at `now`, dropping those past their grace period.
     ///
-    /// Two exceptions prevent a lockout. No CA is dropped unless another is valid. The CA of this
-    /// process's own certificate is never dropped, or else adding a new CA to a cluster that runs
-    /// on an expired one would make its replicas reject each other.
+    /// Two exceptions prevent a lockout. Nothing is dropped unless some CA is still valid, and
+    /// `own_ca` is always kept. Without the latter, adding a new CA to a cluster running on an
+    /// expired one would make its replicas reject each other.
     pub(super) fn trusted(
         &self,
         own_ca: &TrustAnchor<'_>,

@@ -1,4 +1,4 @@
-//! Reads and checks the three files, and decides when changed files replace those in use.
+//! Loads and validates the credential files, and decides when to switch to new ones.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,27 +19,27 @@ use crate::path::{self, Usage};
 
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of failed readings after which a problem is reported. The three files are replaced
-/// one after another, so a single reading may find a new key beside the old certificate.
+/// Number of consecutive failed reloads before a problem is reported. The files are replaced one at
+/// a time, so a single reload can see a new key with the old certificate.
 const FAILURES_MIN: u32 = 2;
 
-/// How long a new certificate must be valid before it replaces a valid one, in seconds. Other
-/// clocks may be behind.
+/// Seconds to wait after a new certificate becomes valid before using it, in case peers' clocks are
+/// behind.
 const CLOCK_MARGIN: u64 = 5;
 
-/// The files that are in use.
+/// The active credentials and their reload state.
 #[derive(Debug)]
 pub(super) struct Files {
     read_at: Instant,
     contents: Contents,
     pub(super) loaded: Arc<LoadedCredentials>,
-    /// The last error, and the number of consecutive readings that have failed.
+    /// The last reload error and the number of consecutive failures.
     problem: Option<(TlsError, u32)>,
-    /// The beginning of the last certificate that had to wait, so that the log names it once.
+    /// Start time of the last deferred certificate, used to log the deferral only once.
     announced: Option<u64>,
 }
 
-/// The contents of the three files.
+/// The raw contents of the credential files.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Contents {
     certificate: Vec<u8>,
@@ -59,13 +59,13 @@ impl Files {
         })
     }
 
-    /// Why changed files are not used.
+    /// Returns the last reload error once it has persisted for [`FAILURES_MIN`] attempts.
     pub(super) fn problem(&self) -> Option<TlsError> {
         let (error, failures) = self.problem.as_ref()?;
         (*failures >= FAILURES_MIN).then(|| error.clone())
     }
 
-    /// Reads the files again, unless they were read just before.
+    /// Reloads the files, at most once per [`READ_INTERVAL`].
     pub(super) fn refresh(&mut self, settings: &Settings) {
         if self.read_at.elapsed() < READ_INTERVAL {
             return;
@@ -76,7 +76,7 @@ impl Files {
         let error = self.reload(settings).err();
         self.problem = error.map(|error| (error, failures.saturating_add(1)));
         if let Some((error, FAILURES_MIN)) = &self.problem {
-            tracing::warn!(%error, "the certificate files cannot be used; the earlier ones stay in use");
+            tracing::warn!(%error, "failed to reload certificates; keeping the previous ones");
         }
 
         self.update_trust();
@@ -112,8 +112,8 @@ impl Files {
             new.check_server_auth(&settings.directory)?;
         }
 
-        // Others would refuse a certificate that is not valid yet by their clock. So the switch
-        // waits for `CLOCK_MARGIN`, but the margin ends when the old certificate expires.
+        // Peers with slower clocks would reject a certificate that has only just become valid. Wait
+        // for `CLOCK_MARGIN`, unless the old certificate expires first.
         let now = now();
         let old_expiry = self.loaded.certificate.not_after;
         let switch_at = (new.valid_from + CLOCK_MARGIN).min(old_expiry.max(new.valid_from));
@@ -123,14 +123,15 @@ impl Files {
 
         let directory = settings.directory.display();
         let identity = new.identity();
-        tracing::info!(%directory, %identity, "new certificate in use");
+        tracing::info!(%directory, %identity, "loaded new certificate");
         self.contents = read;
         self.loaded = Arc::new(new);
         Ok(())
     }
 
-    /// Keeps the old certificate while the new one is not valid yet. The new CAs are used at once,
-    /// if they accept the old certificate.
+    /// Keeps using the old certificate until the new one is valid.
+    ///
+    /// The new CA bundle takes effect immediately, provided that the old certificate chains to it.
     fn wait_for(
         &mut self,
         valid_from: u64,
@@ -153,14 +154,16 @@ impl Files {
             return Err(settings.error(
                 CERTIFICATE_FILE,
                 format!(
-                    "it is not valid yet: it begins in {valid_in_s} s, after the end of the certificate in use. Check the clocks of this machine and of the CA"
+                    "the new certificate is not valid yet and won't be for {valid_in_s} s, by \
+                     which time the current one will have expired; check the clocks on this \
+                     machine and the CA"
                 ),
             ));
         }
 
         if self.announced.replace(valid_from) != Some(valid_from) {
             let directory = settings.directory.display();
-            tracing::info!(%directory, valid_in_s, "the new certificate is used when it is valid");
+            tracing::info!(%directory, valid_in_s, "waiting for new certificate to become valid");
         }
         Ok(())
     }
@@ -187,11 +190,11 @@ impl Contents {
 
         check_unencrypted(&directory.join(KEY_FILE), &self.key)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key)
-            .map_err(|error| settings.error(KEY_FILE, format!("it has no private key: {error}")))?;
+            .map_err(|error| settings.error(KEY_FILE, format!("no private key found: {error}")))?;
         let key = CertifiedKey::from_der(chain.clone(), key, &PROVIDER).map_err(|error| {
             let reason = match error {
                 rustls::Error::InconsistentKeys(_) => {
-                    format!("it is not the key of {CERTIFICATE_FILE}")
+                    format!("the key does not match {CERTIFICATE_FILE}")
                 }
                 error => error.to_string(),
             };
@@ -202,12 +205,12 @@ impl Contents {
         let ca_expiry = |ca: &TrustAnchor<'_>| bundle.validity_of(ca).not_after;
         let path_for = |usage| path::best(leaf, intermediates, &roots, usage, now(), ca_expiry);
 
-        // The certificate is checked as other processes will check it, since they trust the same
-        // CAs. A certificate that they would refuse must not replace one that works.
+        // Verify our own certificate the way peers will, so that one they would reject never
+        // replaces a working one.
         let path = path_for(Usage::Client).map_err(|error| invalid(error.to_string()))?;
         if settings.revoked.contains(&certificate.identity) {
             let identity = certificate.identity;
-            return Err(invalid(format!("its identity {identity} was revoked")));
+            return Err(invalid(format!("identity {identity} was revoked")));
         }
 
         let trusted = bundle.trusted(&path.ca, settings.max_grace, now());

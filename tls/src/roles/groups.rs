@@ -1,11 +1,11 @@
-//! The role of a user, by the groups that a proxy passes.
+//! Maps the user groups forwarded by an authenticating proxy to roles.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{MappingError, NAME, Role, RoleMapping};
 
-/// `ROLE=group:NAME`. The name `*` stands for each user.
+/// A `ROLE=group:NAME` mapping. The group `*` matches every user.
 #[derive(Clone, Debug)]
 pub(super) struct GroupMapping {
     group: String,
@@ -20,7 +20,7 @@ enum Grant {
 }
 
 impl GroupMapping {
-    /// `None`: the text maps no group.
+    /// Parses a group mapping, or returns `None` if `text` is some other kind of mapping.
     pub(super) fn parse(text: &str) -> Option<Result<Self, MappingError>> {
         let (role, group) = text.split_once("=group:")?;
         let grant = match (role, Role::parse(role)) {
@@ -40,7 +40,8 @@ impl GroupMapping {
 }
 
 impl RoleMapping {
-    /// The role that has the rights of all groups of a user. `None`: no mapping names one of them.
+    /// Returns a role with the combined permissions of a user's groups, or `None` if none is
+    /// mapped.
     pub fn user_role(&self, user: &str, groups: &[&str]) -> Option<Role> {
         let mut role = None;
         let mut services = BTreeSet::new();
@@ -73,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn user_has_the_rights_of_all_groups() {
+    fn user_gets_combined_permissions_of_all_groups() {
         let texts = "reader=group:all deployer/a=group:x:y deployer/b=group:b operator=group:sre";
         let mapping = mapping(texts).unwrap();
         let role = |groups| Some(mapping.user_role("ann", groups)?.to_string());
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn group_gets_no_other_role() {
+    fn group_mappings_reject_unsupported_roles() {
         for role in [
             "replica",
             "service/a",

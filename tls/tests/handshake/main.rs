@@ -1,5 +1,4 @@
-//! Both sides over real connections: identities, refusals, expired certificates, and files that
-//! change.
+//! Tests authentication, expiry and certificate reloading over real connections.
 
 #![allow(clippy::expect_used, reason = "a panic is a failed test")]
 
@@ -43,7 +42,7 @@ impl Certificates {
         }
     }
 
-    /// Issues a certificate that ended `expired_for` ago, or is valid for an hour.
+    /// Issues a one-hour certificate that is valid now, or that expired `expired_for` ago.
     fn issue(&self, role: &str, expired_for: Option<Duration>) -> std::path::PathBuf {
         let directory = self.directory.path().join(role);
         let role = Role::parse(role).expect("a role");
@@ -60,7 +59,7 @@ impl Certificates {
     }
 }
 
-/// Accepts one connection and answers with one byte.
+/// Accepts one connection and responds with a single byte.
 async fn serve(
     credentials: Credentials,
     options: AcceptOptions,
@@ -85,8 +84,7 @@ async fn serve(
     (address, served)
 }
 
-/// Connects `client` to `server`. Returns the identity that the server saw, or the errors of both
-/// sides.
+/// Performs a handshake, returning the identity that the server saw or `(client, server)` errors.
 async fn handshake(
     client: &Credentials,
     server: &Credentials,
@@ -112,9 +110,9 @@ fn replica(credentials: &Credentials, id: Option<u64>) -> Expected {
 }
 
 #[tokio::test]
-async fn large_handshake_is_refused() {
+async fn rejects_oversized_handshake() {
     let (address, served) = serve(Certificates::new().load("replica/1"), STRICT).await;
-    // 48,000 bytes of a ClientHello that announces 65,000.
+    // Send the first 48,000 bytes of a 65,000-byte ClientHello.
     let mut message = vec![0; 48_000];
     message[..4].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
     let record = |part: &[u8]| [&[0x16, 3, 1, 0x3e, 0x80], part].concat();
@@ -142,7 +140,7 @@ async fn client_that_gave_up_in_the_accept_queue_gets_no_handshake() {
     stream.shutdown().await.expect("closed");
 
     let (accepted, _) = listener.accept().await.expect("a connection");
-    // The end of the stream may arrive a moment after the data.
+    // The FIN may arrive slightly after the data.
     for _ in 0..1_000 {
         let ready = accepted.ready(Interest::READABLE).await.expect("ready");
         if ready.is_read_closed() {
@@ -157,7 +155,7 @@ async fn client_that_gave_up_in_the_accept_queue_gets_no_handshake() {
 }
 
 #[tokio::test]
-async fn each_side_proves_its_identity() {
+async fn peers_authenticate_each_other() {
     let certificates = Certificates::new();
     let (catalog, cart) = (
         certificates.load("service/catalog"),
@@ -177,7 +175,7 @@ async fn each_side_proves_its_identity() {
         error.contains("spiffe://trimtab/replica/1, not to replica 2"),
         "{error}"
     );
-    // Its certificate is valid for the host too.
+    // A service can't pose as a replica, even though its certificate matches the host.
     let (error, _) = handshake(&catalog, &cart, replica(&catalog, None))
         .await
         .unwrap_err();
@@ -190,7 +188,7 @@ async fn each_side_proves_its_identity() {
 }
 
 #[tokio::test]
-async fn reader_and_revoked_replica_are_refused_as_replicas() {
+async fn reader_and_revoked_replica_cannot_pose_as_replicas() {
     let certificates = Certificates::new();
     let client = certificates.load("service/cart");
     let rejection = async |role| {
@@ -208,7 +206,7 @@ async fn reader_and_revoked_replica_are_refused_as_replicas() {
 }
 
 #[tokio::test]
-async fn server_that_a_mapping_makes_a_reader_is_refused_as_a_replica() {
+async fn mapped_reader_cannot_pose_as_replica() {
     let certificates = Certificates::new();
     let client = certificates.load("service/cart");
     let server = certificates.load("operator/ann");
@@ -222,14 +220,14 @@ async fn server_that_a_mapping_makes_a_reader_is_refused_as_a_replica() {
 }
 
 #[tokio::test]
-async fn certificate_of_another_ca_is_refused_by_both_sides() {
+async fn rejects_certificate_from_untrusted_ca() {
     let (ours, theirs) = (Certificates::new(), Certificates::new());
     let (client, server) = (theirs.load("operator/ann"), ours.load("replica/1"));
     handshake(&client, &server, Expected::HostName)
         .await
         .unwrap_err();
 
-    // The client trusts the server, so that only the server can refuse.
+    // Pairing a foreign certificate with our CA bundle fails at load time.
     let stolen = ours.directory.path().join("stolen");
     std::fs::create_dir(&stolen).expect("created");
     copy(
@@ -240,13 +238,13 @@ async fn certificate_of_another_ca_is_refused_by_both_sides() {
     copy(&ours.issue("service/cart", None), &stolen, &["ca.crt"]);
     let error = Credentials::load(&stolen, GRACE_MAX).expect_err("another CA");
     assert!(
-        error.to_string().contains("no CA of ca.crt has signed it"),
+        error.to_string().contains("not signed by a CA in ca.crt"),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn expired_certificate_is_accepted_as_long_as_it_was_valid() {
+async fn expired_certificate_is_accepted_during_grace_period() {
     let certificates = Certificates::new();
     let server = certificates.load("replica/1");
     for (ago, max_grace, accepted) in [
@@ -271,12 +269,12 @@ async fn expired_certificate_is_accepted_as_long_as_it_was_valid() {
 }
 
 #[tokio::test]
-async fn refused_client_is_remembered_until_it_has_a_new_certificate_or_is_revoked() {
+async fn expired_client_is_tracked_until_renewed_or_revoked() {
     let certificates = Certificates::new();
     let server = certificates.load("replica/1");
     let directory = certificates.issue("service/cart", Some(HOUR * 2));
     let expired = Credentials::load(&directory, GRACE_MAX).expect("no error");
-    // So that it does not read the new files.
+    // Delete the files so that this client keeps its expired certificate.
     std::fs::remove_dir_all(directory).expect("removed");
     let identity = expired.current().identity().clone();
     let rejected = || handshake(&expired, &server, Expected::HostName);
@@ -308,7 +306,7 @@ async fn plaintext_is_accepted_only_if_allowed() {
         let mut stream = TcpStream::connect(address).await.expect("connected");
         stream.write_all(b"PRI * HTTP/2.0").await.expect("written");
         let mut response = vec![0; 256];
-        let length = stream.read(&mut response).await.expect("an answer");
+        let length = stream.read(&mut response).await.expect("a response");
         drop(stream);
         assert_eq!(served.await.expect("no panic").is_ok(), allow_plaintext);
         let hint = String::from_utf8_lossy(&response[..length]).contains("needs TLS");
@@ -317,7 +315,7 @@ async fn plaintext_is_accepted_only_if_allowed() {
 }
 
 #[tokio::test]
-async fn changed_files_are_used_and_broken_files_are_not() {
+async fn reloads_changed_files_only_when_valid() {
     let certificates = Certificates::new();
     let directory = certificates.issue("service/cart", None);
     let credentials = Credentials::load(&directory, GRACE_MAX).expect("valid files");
@@ -330,7 +328,7 @@ async fn changed_files_are_used_and_broken_files_are_not() {
         }
     };
     assert!(
-        problem.contains("tls.key: it is not the key of tls.crt"),
+        problem.contains("tls.key: the key does not match tls.crt"),
         "{problem}"
     );
     let identity = || credentials.current().identity().to_string();
@@ -348,9 +346,9 @@ fn copy(from: &Path, to: &Path, names: &[&str]) {
     }
 }
 
-/// To find a path among many intermediate CAs takes seconds.
+/// Long chains are a denial-of-service risk, because path building can take seconds.
 #[tokio::test]
-async fn certificate_with_many_intermediate_cas_is_refused() {
+async fn rejects_too_many_intermediate_cas() {
     let certificates = Certificates::new();
     let server = certificates.load("replica/1");
     let directory = certificates.issue("service/cart", None);
@@ -376,7 +374,7 @@ fn failed_renewal_keeps_the_old_key_and_certificate() {
     let read =
         || ["tls.key", "tls.crt"].map(|name| std::fs::read(directory.join(name)).expect("a file"));
     let before = read();
-    // This directory makes the write of the last file fail, as a full disk would.
+    // Simulate a full disk by blocking the last file's temporary path with a directory.
     std::fs::create_dir(directory.join(".tls.crt.new")).expect("created");
 
     let role = Role::parse("service/cart").expect("a role");

@@ -1,5 +1,5 @@
-//! Files as other CAs make them: cross-signed intermediates, bundles with old CAs, and certificates
-//! that begin later.
+//! Tests setups typical of external CAs: cross-signed intermediates, bundles with expired CAs, and
+//! certificates that aren't valid yet.
 
 use std::fs;
 use std::ops::Range;
@@ -24,7 +24,7 @@ const VALID: Range<i64> = -DAY..DAY;
 const LONG: Range<i64> = -DAY..1_000 * DAY;
 const BOTH: &[ExtendedKeyUsagePurpose] = &[ClientAuth, ServerAuth];
 
-/// `validity` is in seconds from now.
+/// Returns certificate parameters, with `validity` in seconds relative to now.
 fn parameters(name: &str, validity: Range<i64>) -> CertificateParams {
     let at = |offset| {
         date_time_ymd(1970, 1, 1) + Duration::from_secs(now().saturating_add_signed(offset))
@@ -35,13 +35,13 @@ fn parameters(name: &str, validity: Range<i64>) -> CertificateParams {
     parameters
 }
 
-/// The name and the key of a CA. It can have several certificates.
+/// A CA's name and key, for which several certificates can be issued.
 struct Ca {
     name: &'static str,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// A certificate and its key, as PEM.
+/// A PEM-encoded certificate and key.
 struct Leaf {
     certificate: String,
     key: String,
@@ -113,7 +113,7 @@ impl Directory {
     }
 }
 
-/// The certificate of a client, as the server sees it. Both sides use these credentials.
+/// Connects with `credentials` on both sides, and returns the certificate that the server saw.
 async fn seen_by_server(credentials: &Credentials) -> Certificate {
     let (address, served) = serve(credentials.clone(), STRICT).await;
     let stream = TcpStream::connect(address).await.expect("connected");
@@ -130,10 +130,10 @@ async fn wait_until(what: &str, is_met: impl Fn() -> bool) {
         }
         sleep(Duration::from_millis(50)).await;
     }
-    assert!(is_met(), "waited for {what}");
+    assert!(is_met(), "timed out waiting for {what}");
 }
 
-/// Asserts a time that was `offset` seconds away when the test began.
+/// Asserts that `time` is `offset` seconds from now, allowing for up to 50 seconds of test runtime.
 #[track_caller]
 fn assert_in(time: u64, offset: i64) {
     let found = time.cast_signed() - now().cast_signed();
@@ -161,7 +161,7 @@ async fn renewed_certificate_is_used_only_when_it_is_valid() {
 }
 
 #[tokio::test]
-async fn renewed_certificate_that_begins_after_the_end_of_the_old_one_is_a_problem() {
+async fn reports_validity_gap_between_old_and_new_certificates() {
     let ca = Ca::new("root");
     let root = ca.root(LONG);
     let directory = Directory::new(&ca.issue("old", VALID, BOTH), &[], &[&root]);
@@ -173,7 +173,7 @@ async fn renewed_certificate_that_begins_after_the_end_of_the_old_one_is_a_probl
 }
 
 #[tokio::test]
-async fn certificate_with_one_valid_path_is_valid_whatever_other_intermediates_it_has() {
+async fn unused_intermediates_do_not_affect_validity() {
     let (root, old_root, issuing) = (Ca::new("root"), Ca::new("old"), Ca::new("issuing"));
     let leaf = issuing.issue("cart", -50 * DAY..DAY, BOTH);
     let valid = issuing.signed_by(&root, LONG);
@@ -193,12 +193,12 @@ async fn certificate_with_one_valid_path_is_valid_whatever_other_intermediates_i
 }
 
 #[tokio::test]
-async fn certificate_ends_with_its_path_and_then_has_a_grace_period() {
+async fn grace_period_starts_when_intermediate_expires() {
     let (root, issuing) = (Ca::new("root"), Ca::new("issuing"));
     let leaf = issuing.issue("cart", VALID, BOTH);
     let long_ended = issuing.signed_by(&root, -900 * DAY..-100 * DAY);
     let just_ended = issuing.signed_by(&root, -DAY..-60);
-    // Its own signature must not extend the path.
+    // A forged intermediate must not extend the validity period.
     let forged = issuing.signed_by(&Ca::new("root"), LONG);
     let intermediates = [&*long_ended, &just_ended, &forged];
     let credentials = Directory::new(&leaf, &intermediates, &[&root.root(LONG)]).load();
@@ -207,7 +207,7 @@ async fn certificate_ends_with_its_path_and_then_has_a_grace_period() {
 }
 
 #[test]
-fn only_the_ca_of_the_certificate_is_due_for_renewal() {
+fn only_issuing_ca_is_due_for_renewal() {
     let ca = Ca::new("current");
     let ended = Ca::new("ended").root(-9 * DAY..-DAY);
     let (ending, next) = (ca.root(-9 * DAY..DAY), Ca::new("next").root(LONG));
@@ -279,7 +279,7 @@ fn errors_begin_with_the_cause() {
         assert!(reason.starts_with(expected), "{reason}");
     };
     let only_server = ca.issue("cart", VALID, &[ServerAuth]);
-    rejection(&only_server, &[], "its extended key usage lacks clientAuth");
+    rejection(&only_server, &[], "the certificate or an intermediate CA lacks clientAuth");
 
     for key in [
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n",
@@ -287,7 +287,7 @@ fn errors_begin_with_the_cause() {
     ] {
         let mut leaf = ca.issue("cart", VALID, BOTH);
         leaf.key = key.to_owned();
-        rejection(&leaf, &[], "the key has a password");
+        rejection(&leaf, &[], "encrypted keys are not supported");
     }
 
     let leaf = team.issue("cart", VALID, BOTH);
@@ -299,12 +299,12 @@ fn errors_begin_with_the_cause() {
         )],
     });
     let constrained = team.signed_with(&ca, constrained);
-    rejection(&leaf, &[&constrained], "the name constraints of its CA");
+    rejection(&leaf, &[&constrained], "the certificate violates its CA's name constraints");
     let ended = team.signed_by(&ca, -9 * DAY..-2 * DAY);
     rejection(
         &leaf,
         &[&ended],
-        "an intermediate CA is not valid at any time",
+        "the validity periods of the certificate and an intermediate CA",
     );
 }
 
