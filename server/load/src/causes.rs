@@ -1,7 +1,7 @@
-//! Finds the dependency that likely causes the failures of a service.
+//! Traces a service's errors to the dependency that most likely causes them.
 //!
-//! This module judges no service. A dependency can be a cause only if it has an alarm of its own,
-//! and the search only follows the failed calls from one such service to the next.
+//! The search follows failed requests from caller to dependency. It doesn't evaluate health itself,
+//! so only a dependency that already has an alarm can be named as the cause.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,48 +12,52 @@ use trimtab_registry::history::{ChangeKind, RouteChange};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::route::shares;
 use trimtab_registry::state::Registry;
+use trimtab_registry::text::Reason;
 use trimtab_registry::timestamp::Timestamp;
 
-/// A change is recent if it was made at most this long before an alarm began, or later.
+/// How long before an alarm fired a change still counts as recent.
 const RECENT: Duration = Duration::from_secs(600);
 
-/// A dependency explains failures only if it can account for one in so many of them.
+/// Maximum ratio of a service's errors to its failed requests to a dependency. Above this, the
+/// dependency accounts for too few of the errors to be their cause.
 const ERROR_RATIO_MAX: u64 = 2;
 
-/// The longest chain that is followed. It bounds the work when a whole system fails.
+/// Maximum dependency depth to follow, which bounds the work during a system-wide outage.
 const CHAIN_MAX: usize = 32;
 
-/// The failed calls of the last 10 seconds, by caller and then by called service.
+/// Failed request counts for the last 10 seconds, keyed by caller and then by dependency.
 #[derive(Clone, Debug, Default)]
 pub struct FailedRequests(BTreeMap<ServiceName, BTreeMap<ServiceName, u64>>);
 
-/// The services that have an alarm about their calls or their instances.
+/// Services with an active alarm about their requests or instances.
 pub type AlarmsByService = BTreeMap<ServiceName, AlarmSummary>;
 
-/// What the alarms of one service say.
+/// Summary of a service's active alarms.
 #[derive(Clone, Copy, Debug)]
 pub struct AlarmSummary {
-    /// The start of the service's first such alarm, by the wall clock.
+    /// When the earliest of the alarms fired.
     pub since: Timestamp,
-    /// The failed requests of the service in the last 10 seconds.
+    /// Failed requests to the service in the last 10 seconds.
     pub errors: u64,
-    /// Whether the service fails for a reason that no dependency explains: one of its releases is
-    /// worse than another, or it has no ready instance.
+    /// Whether the service has a problem that no dependency can explain: one release is worse than
+    /// another, or no instance is ready.
     pub has_own_cause: bool,
 }
 
-/// The service whose failures likely cause those of another one. It is displayed as a sentence
-/// without a period.
+/// The dependency most likely responsible for a service's errors.
+///
+/// Displays as a sentence without a final period.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LikelyCause {
-    /// The service that is the likely cause.
+    /// The responsible service.
     pub service: ServiceName,
-    /// The services between the failing service and the cause, the direct dependency first.
+    /// Intermediate services on the path to the cause, starting with the direct dependency.
     pub through: Vec<ServiceName>,
 }
 
-/// A change that has moved calls or replaced instances. It is displayed as a sentence without a
-/// period.
+/// A recent traffic shift or rolling update.
+///
+/// Displays as a sentence without a final period.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RecentChange {
     change: Arc<RouteChange>,
@@ -63,7 +67,7 @@ pub struct RecentChange {
 // === impl FailedRequests ===
 
 impl FailedRequests {
-    /// Adds the failed calls from `caller` to `service`.
+    /// Records failed requests from `caller` to `service`.
     pub fn add(&mut self, caller: ServiceName, service: ServiceName, errors: u64) {
         if errors > 0 && caller != service {
             let sum = self
@@ -76,15 +80,15 @@ impl FailedRequests {
         }
     }
 
-    /// Whether calls from or to this service have failed.
+    /// Returns whether any requests to or from `service` failed.
     pub fn involves(&self, service: &ServiceName) -> bool {
         self.0.contains_key(service) || self.0.values().any(|callee| callee.contains_key(service))
     }
 
-    /// The deepest troubled dependency that explains the `errors` of `service`.
+    /// Returns the deepest dependency that has an alarm and accounts for the service's `errors`.
     ///
-    /// In a cycle, each service explains the failures of the others. So a service in it has no
-    /// cause, and a search from outside ends where it enters the cycle.
+    /// Services in a dependency cycle would all blame each other, so none of them is assigned a
+    /// cause. A search that starts outside the cycle stops at the first service in it.
     pub fn cause_of(
         &self,
         service: &ServiceName,
@@ -106,7 +110,7 @@ impl FailedRequests {
             next = self.direct_cause(dependency, alarm.errors, alarms);
         }
 
-        // The chain begins with `service` itself, which is not its own cause.
+        // Skip the first entry, which is `service` itself.
         let (cause, through) = chain[1..].split_last()?;
         Some(LikelyCause {
             service: (*cause).clone(),
@@ -114,7 +118,8 @@ impl FailedRequests {
         })
     }
 
-    /// The troubled dependency with most failed calls, if these are enough to explain the `errors`.
+    /// Returns the direct dependency with an alarm that failed the most requests, provided it
+    /// failed enough to account for `errors`.
     fn direct_cause<'a>(
         &self,
         caller: &ServiceName,
@@ -143,15 +148,16 @@ impl fmt::Display for LikelyCause {
         }
 
         let names: Vec<&str> = self.through.iter().map(ServiceName::as_str).collect();
-        write!(f, ", which it calls through {}", names.join(" and "))
+        write!(f, ", a dependency via {}", names.join(" and "))
     }
 }
 
 // === impl RecentChange ===
 
 impl RecentChange {
-    /// The newest change of a service since 10 minutes before `since`. It is a fact for the
-    /// operator, and no proof of a cause. Both times are from the wall clock.
+    /// Returns the service's latest change, unless it predates `since` by more than 10 minutes.
+    ///
+    /// The change is context for the operator, and doesn't prove causation.
     pub fn newest(
         registry: &Registry,
         service: &ServiceName,
@@ -174,16 +180,20 @@ impl RecentChange {
     }
 }
 
-/// For example: "40 s ago, stock changed to v4 100%, in a switch by ann at revision 12 (sale)".
+/// For example: "40 s ago, stock changed to v4 100%, in a switch by ann at revision 12".
 impl fmt::Display for RecentChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let change = &self.change;
+        // Omit the reason, which can run to several lines and is available in the history.
+        let change = RouteChange {
+            reason: Reason::default(),
+            ..RouteChange::clone(&self.change)
+        };
         let age = match self.age.as_secs() {
             seconds @ ..120 => format!("{seconds} s"),
             seconds => format!("{} min", seconds / 60),
         };
         let description = match &change.subject {
-            Some(group) => format!("got new instances of {group}"),
+            Some(group) => format!("rolled out new {group} instances"),
             None => format!("changed to {}", shares(&change.after.weights)),
         };
         write!(

@@ -1,4 +1,4 @@
-//! Counts the calls from each release to each other service, on one replica.
+//! Per-replica request counts from each release to each of its dependencies.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -9,44 +9,44 @@ use trimtab_registry::name::{CallerService, ServiceName};
 use crate::load::{LOAD_WINDOW, Load};
 use crate::rate::Rate;
 
-/// Callers choose the names of their services, so the table needs a bound. An entry takes less than
-/// a kilobyte.
+/// Maximum number of tracked dependencies, at under a kilobyte each.
+///
+/// The limit is needed because callers can report arbitrary service names.
 pub const DEPENDENCIES_MAX: usize = 30_000;
 
-/// A dependency without a report is forgotten after this time.
+/// How long a dependency is kept after its last report.
 const RETENTION: Duration = Duration::from_secs(600);
 
-/// The reports of this time share one entry of the window.
+/// Reports that arrive within this duration are merged into one window entry.
 const SLOT: Duration = Duration::from_millis(900);
 
-/// Totals wrap around, so a larger number in one report could cancel the calls of others.
+/// Maximum request count per report. Totals wrap, so a huge count could cancel out other reports.
 const COUNT_MAX: u64 = u32::MAX as u64;
 
-/// The most latency that one report adds, for the same reason as [`COUNT_MAX`].
+/// Maximum total latency per report, for the same reason as [`COUNT_MAX`].
 const LATENCY_MICROS_MAX: u128 = 1 << 46;
 
-/// The release whose calls a report has.
+/// The release that sent the requests in a load report.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Source {
-    /// The release that the caller says it is part of. `None` if the caller names no service.
+    /// The release that the caller claims to belong to, or `None` if it didn't name a service.
     pub release: Option<CallerService>,
-    /// Whether the caller has proven that it is this release. Only then do its calls count in a
-    /// rollout.
+    /// Whether the caller's claim was verified. Rollouts ignore unverified sources.
     pub is_verified: bool,
 }
 
-/// Some calls to a dependency.
+/// Request statistics for a dependency.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Requests {
-    /// Requests. A retried request counts once, by its last attempt.
+    /// Number of requests. A retried request counts once, with the outcome of its last attempt.
     pub requests: u64,
-    /// The requests that failed.
+    /// Number of failed requests.
     pub errors: u64,
     timed_requests: u64,
     latency_micros: u64,
 }
 
-/// The table of one replica.
+/// The dependencies reported to one replica.
 #[derive(Debug, Default)]
 pub struct Dependencies {
     entries: HashMap<(Source, ServiceName), Entry>,
@@ -56,12 +56,12 @@ pub struct Dependencies {
 #[derive(Debug, Default)]
 struct Entry {
     total: Requests,
-    /// The recent reports with the time of their arrival, the oldest first.
+    /// Recent reports and their arrival times, oldest first.
     window: VecDeque<(Duration, Requests)>,
 }
 
 impl Requests {
-    /// The requests of a report.
+    /// Extracts the statistics from a load report.
     pub fn from_load(load: &Load) -> Requests {
         let rate = Rate::from_requests(load);
         let requests = rate.requests.min(COUNT_MAX);
@@ -73,7 +73,7 @@ impl Requests {
         }
     }
 
-    /// Calls that have all succeeded, and took `latency` together.
+    /// Creates statistics for successful requests whose latencies add up to `latency`.
     pub fn from_successes(requests: u64, latency: Duration) -> Requests {
         let requests = requests.min(COUNT_MAX);
         let latency_micros = latency.as_micros().min(LATENCY_MICROS_MAX) as u64;
@@ -85,20 +85,19 @@ impl Requests {
         }
     }
 
-    /// The sum of both.
+    /// Returns the saturating sum of `self` and `other`.
     #[must_use]
     pub fn merge(self, other: Requests) -> Requests {
         self.combine(other, u64::saturating_add)
     }
 
-    /// The calls since `earlier`, which are totals of the same entry. `None` if the entry has begun
-    /// again at 0.
+    /// Returns the increase since an `earlier` total of the same entry, or `None` if it was reset.
     pub(crate) fn since(self, earlier: Requests) -> Option<Requests> {
         let delta = self.combine(earlier, u64::wrapping_sub);
         (delta.requests.max(delta.errors) < u64::MAX / 2).then_some(delta)
     }
 
-    /// The mean latency of the successful calls. `None` if their callers report none.
+    /// Returns the mean latency of successful requests, or `None` if callers don't report it.
     pub fn mean_latency(self) -> Option<Duration> {
         self.latency_micros
             .checked_div(self.timed_requests)
@@ -146,8 +145,9 @@ impl Requests {
 }
 
 impl Dependencies {
-    /// Adds calls that were reported now. `now` is from a monotonic clock. While the table has
-    /// [`DEPENDENCIES_MAX`] entries, new dependencies are not counted.
+    /// Records requests reported at `now`, a monotonic time.
+    ///
+    /// New dependencies are ignored while the table holds [`DEPENDENCIES_MAX`] entries.
     pub fn add(
         &mut self,
         now: Duration,
@@ -173,8 +173,10 @@ impl Dependencies {
         }
     }
 
-    /// The dependencies with a recent failure, all those of the services in `callers`, and with
-    /// `all` each one with a recent call.
+    /// Returns the dependency totals to include in a poll response.
+    ///
+    /// A dependency is included if it had a recent error, if its caller is in `callers`, or if
+    /// `all` is set and it had recent traffic.
     pub fn messages(
         &self,
         now: Duration,

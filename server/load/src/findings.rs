@@ -1,12 +1,12 @@
-//! Finds what is wrong with the calls of a service. Alarms and guards use the same findings.
+//! Detects elevated error rates and latency. Alarms and guards share these findings.
 //!
-//! The same checks run in the last 10 seconds, and in windows of 1, 3 and 10 minutes. So a busy
-//! service has its finding within seconds, and a quiet one when it has had enough calls. As in the
-//! multi-window alerts of Google's SRE workbook, a long window raises a finding only while the
-//! shorter ones are beyond the threshold too.
+//! The same checks run over the last 10 seconds and the last 1, 3 and 10 minutes, so a problem is
+//! detected within seconds on a busy service and as soon as there is enough data on a low-traffic
+//! one. As with the multiwindow alerts in Google's SRE workbook, a long window only produces a
+//! finding while the shorter windows exceed the threshold too.
 //!
-//! A finding that has an alarm lasts until recent calls are clearly below its threshold. Otherwise
-//! a rate near the threshold would page again and again.
+//! Once an alarm fires, its finding persists until the rate is significantly below the threshold.
+//! This hysteresis keeps a borderline rate from paging repeatedly.
 
 mod checks;
 mod excess;
@@ -27,99 +27,102 @@ use crate::recent_history::{LongWindows, Window};
 use crate::service_load::ServiceLoad;
 use crate::threshold::Threshold;
 
-/// A long window raises a finding only if one of its faults is from this time.
+/// A long window only produces a new finding if its latest fault is at most this old.
 const FAULT_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The rise of the failures with which they have begun at a switch. The ratio is lower than that of
-/// an alarm, because gRPC clients also report usual errors such as NOT_FOUND.
+/// How much the error rate must rise for the errors to be attributed to a switch.
+///
+/// The ratio is lower than the alarm threshold's because gRPC clients also report routine errors
+/// such as NOT_FOUND.
 const SWITCH_INCREASE_THRESHOLD: Threshold = Threshold::new(1.5, 0.03);
 
-/// What is known about the calls of one service.
+/// The inputs from which one service's findings are computed.
 #[derive(Clone, Copy, Debug)]
 pub struct Evidence<'a> {
-    /// The route and the instances of the service.
+    /// The service's route and instances.
     pub view: &'a ServiceView,
-    /// The calls to the service within [`LOAD_WINDOW`].
+    /// Traffic in the last [`LOAD_WINDOW`].
     pub recent: &'a ServiceLoad,
-    /// The calls to the service in the last minutes.
+    /// Traffic in the last 1, 3 and 10 minutes.
     pub long: &'a LongWindows,
-    /// Whether all of `recent` is from after the last change of the route. Otherwise the latencies
-    /// of its groups are from different seconds.
+    /// Whether `recent` lies entirely after the last route change. If it doesn't, the groups'
+    /// latencies cover different periods and aren't comparable.
     pub is_settled: bool,
-    /// The findings about the service that have an alarm now.
+    /// The service's active alarms.
     pub firing: &'a [FiringAlarm],
 }
 
-/// A finding that has an alarm.
+/// An active alarm raised by an earlier finding.
 #[derive(Clone, Debug)]
 pub struct FiringAlarm {
-    /// The kind of the finding's subject.
+    /// The kind of alarm.
     pub kind: Kind,
-    /// The group that the finding is about. It is not read for [`Kind::ServiceHighErrorRate`].
+    /// The affected group. Ignored for [`Kind::ServiceHighErrorRate`].
     pub group: Option<GroupName>,
-    /// The time since the alarm began.
+    /// Time since the alarm fired.
     pub age: Duration,
 }
 
-/// One problem.
+/// A detected problem.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// What is beyond its threshold.
+    /// The measurement that exceeded its threshold.
     pub subject: Subject,
-    /// One sentence with the numbers, without a final period.
+    /// One-sentence summary with the measured values and no final period.
     pub message: String,
-    /// Further sentences, also without a final period.
+    /// Supporting sentences, also without final periods.
     pub details: Vec<String>,
-    /// The release that has had all calls, if the subject is [`Subject::Service`].
+    /// For [`Subject::Service`], the release that served all of the traffic, if there is one.
     pub only_release: Option<GroupName>,
-    /// The better release with which the subject was compared.
+    /// The healthier release that the subject was compared with.
     pub better: Option<GroupName>,
-    /// The release whose rollback the numbers support: it is worse than another one, or the
-    /// failures have begun with it.
+    /// The release to consider rolling back, because it's worse than another or because the problem
+    /// started when traffic switched to it.
     pub suspect: Option<GroupName>,
-    /// Whether the last 10 seconds alone show the problem.
+    /// Whether the last 10 seconds are enough to show the problem.
     pub is_recent: bool,
 }
 
-/// A value that has a threshold.
+/// A measurement that is checked against a threshold.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Subject {
-    /// The failed requests of the whole service.
+    /// The service-wide error rate.
     Service,
-    /// The faults of a release, against those of another one.
+    /// A release's fault rate, compared with another release's.
     Faults(GroupName, Fault),
-    /// The successes of a release, against those before the switch to it.
+    /// A release's success rate, compared with the rate before the switch.
     Successes(GroupName),
-    /// The latency of a release, against another one or against the time before the switch to it.
+    /// A release's latency, compared with another release's or with the latency before the switch.
     Latency(GroupName),
-    /// The faults of an instance, against the others of its release.
+    /// An instance's fault rate, compared with the rest of its release.
     Instance(GroupName, InstanceId, Fault),
 }
 
-/// The subjects that share one kind of alarm.
+/// The kind of alarm that a finding raises.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Kind {
-    /// [`Subject::Faults`] and [`Subject::Successes`].
+    /// Raised for [`Subject::Faults`] and [`Subject::Successes`].
     ReleaseHighErrorRate,
-    /// [`Subject::Instance`].
+    /// Raised for [`Subject::Instance`].
     InstanceHighErrorRate,
-    /// [`Subject::Service`].
+    /// Raised for [`Subject::Service`].
     ServiceHighErrorRate,
-    /// [`Subject::Latency`].
+    /// Raised for [`Subject::Latency`].
     ReleaseHighLatency,
 }
 
 // === impl Evidence ===
 
 impl Evidence<'_> {
-    /// The findings about the service, and about the releases and instances that get calls. Causes
-    /// come before their effects.
+    /// Returns the findings for the service and for the releases and instances receiving traffic.
+    ///
+    /// Causes are ordered before their symptoms.
     pub fn findings(&self) -> Vec<Finding> {
         let scope = self.with_outliers(Scope::in_use(self.view, self.recent));
         let mut findings = self.scan_windows(&scope);
         findings.sort_by_key(|finding| finding.subject.kind());
 
-        // If one instance explains the failures, a drain is the advice, and not a rollback.
+        // When a single instance accounts for the errors, advise a drain instead of a rollback.
         let is_explained = findings
             .iter()
             .any(|finding| finding.subject.kind() == Kind::InstanceHighErrorRate);
@@ -133,14 +136,13 @@ impl Evidence<'_> {
         findings
     }
 
-    /// Whether the service has failed as it does now since the switch to its release, and far less
-    /// before.
+    /// Returns whether the error rate jumped to its current level at the last switch.
     fn errors_started_at_switch(&self, scope: &Scope) -> bool {
         let Some(around) = self.long.around_switch else {
             return false;
         };
 
-        // The shortest window with enough failures says best how the service fails now.
+        // Estimate the current error rate from the shortest window that has enough errors.
         let long = self
             .long
             .all
@@ -157,8 +159,9 @@ impl Evidence<'_> {
         })
     }
 
-    /// The findings for a change of the weights, in which the `gaining` releases are compared only
-    /// with the `losing` ones.
+    /// Returns the findings relevant to a proposed weight change.
+    ///
+    /// Releases that are `gaining` traffic are only compared with those `losing` it.
     pub fn findings_for_change(
         &self,
         gaining: Vec<GroupName>,
@@ -172,7 +175,7 @@ impl Evidence<'_> {
         self.scan_windows(&scope)
     }
 
-    /// Adds the outliers that any window proves, for any kind of fault.
+    /// Fills in the scope's outliers from every window and both kinds of fault.
     fn with_outliers(&self, scope: Scope) -> Scope {
         let long = self
             .long
@@ -188,9 +191,9 @@ impl Evidence<'_> {
         Scope { outliers, ..scope }
     }
 
-    /// Collects the findings of the recent calls, then of the long windows, and last those that
-    /// keep an alarm raised. The first finding about a subject is kept, so the shortest window
-    /// wins.
+    /// Collects findings from the recent window, the long windows and active alarms, in that order.
+    ///
+    /// Only the first finding for each subject is kept, so the shortest window wins.
     fn scan_windows(&self, scope: &Scope) -> Vec<Finding> {
         let mut findings = Vec::new();
         for finding in self.recent_requests(scope).findings() {
@@ -230,12 +233,12 @@ impl Evidence<'_> {
         findings
     }
 
-    /// Whether the shorter windows agree with a finding of the window with this `length`.
+    /// Returns whether the windows shorter than `length` confirm a finding about `subject`.
     fn still_applies(&self, scope: &Scope, subject: &Subject, length: Duration) -> bool {
         let is_firing = self.firing.iter().any(|firing| firing.applies_to(subject));
 
-        // A window without calls is below no threshold. Without this check, the faults of a
-        // repaired incident would raise a new alarm as soon as the calls stop.
+        // An empty window never counts as below the threshold. Without this check, errors from a
+        // resolved incident would fire a new alarm as soon as traffic stopped.
         let has_new_fault = self
             .excesses(scope, subject)
             .any(|(window, excess)| window <= FAULT_AGE_MAX && excess.rate.faults > 0);
@@ -255,9 +258,10 @@ impl Evidence<'_> {
         })
     }
 
-    /// The finding that keeps an alarm of this `age` raised, because the calls are not clearly
-    /// below the threshold yet. The alarm ends in any case when the longest window has too few
-    /// faults for one.
+    /// Returns a finding that keeps an alarm firing until its rate is significantly below the
+    /// threshold.
+    ///
+    /// The alarm also resolves once the longest window has fewer than `FAILURES_MIN` faults.
     fn unrecovered(&self, scope: &Scope, subject: Subject, age: Duration) -> Option<Finding> {
         if subject
             .group()
@@ -273,8 +277,8 @@ impl Evidence<'_> {
             return None;
         }
 
-        // Only the windows since the alarm began are checked. A longer window includes the healthy
-        // time before the alarm, so a low rate in it would not show a recovery.
+        // Skip windows that reach back before the alarm fired. They include healthy traffic, so a
+        // low rate wouldn't indicate recovery.
         let mut latest = None;
         for (length, excess) in self.excesses(scope, &subject) {
             if length > age.saturating_add(LOAD_WINDOW) {
@@ -296,7 +300,7 @@ impl Evidence<'_> {
         Some(requests.unrecovered(subject, excess, &window_suffix(length)))
     }
 
-    /// The length of each window and the value of a subject in it, the shortest first.
+    /// Returns each window's length and its measurement of `subject`, shortest window first.
     fn excesses<'a>(
         &'a self,
         scope: &'a Scope,
@@ -341,7 +345,7 @@ impl Evidence<'_> {
     }
 }
 
-/// A release or an instance has at most one finding of each kind.
+/// Adds a finding unless its release or instance already has one of the same kind.
 fn add_if_new(findings: &mut Vec<Finding>, new: Finding) {
     let is_same = |known: &Finding| match (&known.subject, &new.subject) {
         (Subject::Instance(_, known, _), Subject::Instance(_, new, _)) => known == new,
@@ -354,15 +358,15 @@ fn add_if_new(findings: &mut Vec<Finding>, new: Finding) {
 
 fn window_suffix(length: Duration) -> String {
     match length.as_secs() {
-        seconds @ ..120 => format!(", in the last {seconds} s"),
-        seconds => format!(", in the last {} min", (seconds + 30) / 60),
+        seconds @ ..120 => format!(" (last {seconds} s)"),
+        seconds => format!(" (last {} min)", (seconds + 30) / 60),
     }
 }
 
 // === impl Subject ===
 
 impl Subject {
-    /// The kind of alarm that a finding about this subject raises.
+    /// Returns the kind of alarm raised for this subject.
     pub fn kind(&self) -> Kind {
         match self {
             Self::Service => Kind::ServiceHighErrorRate,
@@ -372,7 +376,7 @@ impl Subject {
         }
     }
 
-    /// The release that the subject belongs to. `None` for the whole service.
+    /// Returns the affected release, or `None` for a service-wide subject.
     pub fn group(&self) -> Option<&GroupName> {
         match self {
             Self::Service => None,
@@ -394,9 +398,10 @@ impl FiringAlarm {
                 .is_none_or(|group| self.group.as_ref() == Some(group))
     }
 
-    /// The subjects that can keep the alarm raised. An alarm about an instance has none, because it
-    /// does not say which instance is meant. So that alarm lasts only while a window still finds an
-    /// outlier.
+    /// Returns the subjects that can keep this alarm firing.
+    ///
+    /// Instance alarms have none because they don't identify the instance. They resolve as soon as
+    /// no window shows an outlier.
     fn subjects(&self) -> Vec<Subject> {
         match (self.kind, self.group.clone()) {
             (Kind::ServiceHighErrorRate, _) => vec![Subject::Service],

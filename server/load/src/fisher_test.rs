@@ -1,22 +1,23 @@
-//! Fisher's exact test (1935): whether one of two rates is too high for chance.
+//! Fisher's exact test (1935), which checks whether one rate is significantly higher than another.
 
-/// The most terms of a sum, which bounds the time for huge counts. For any real count, that many
-/// terms cover many standard deviations.
+/// Maximum number of terms to sum. This bounds the running time for huge counts, and still covers
+/// many standard deviations for realistic ones.
 const TERMS_MAX: usize = 100_000;
 
-/// The one-sided probability that the first row has at least so many of the faults of both, if
-/// their true rates are equal. Each row has the calls with a fault, and those without one.
+/// Returns the one-sided p-value for the first row having a higher fault rate than the second.
+///
+/// Each row holds the number of requests with and without a fault.
 pub(crate) fn p_value(table: [[u64; 2]; 2]) -> f64 {
     let [[a, b], [c, d]] = table.map(|row| row.map(|count| count as f64));
-    // All probabilities are relative to that of the observed table, which is therefore 1. The
-    // result is the weight of the tables that are at least as bad, divided by the weight of all
-    // tables.
+    // Probabilities are scaled so that the observed table has weight 1. The p-value is the weight
+    // of the tables at least as extreme, divided by the total weight.
     let as_extreme = 1.0 + tail([a, d], [b, c]);
     as_extreme / (as_extreme + tail([b, c], [a, d]))
 }
 
-/// The probability of all tables in which two cells are higher and two lower, relative to that of
-/// this table. It can be infinite.
+/// Sums the probabilities of all tables with larger `a` and `d` and smaller `b` and `c`.
+///
+/// The result is relative to the observed table's probability, and may be infinite.
 fn tail([a, d]: [f64; 2], [b, c]: [f64; 2]) -> f64 {
     let mut term = 1.0;
     let mut sum = 0.0_f64;
@@ -35,11 +36,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn critical_values_are_those_of_the_hypergeometric_distribution() {
+    fn critical_values_match_the_hypergeometric_distribution() {
         let is_worse = |rates: [(u64, u64); 2]| {
             p_value(rates.map(|(faults, requests)| [faults, requests - faults])) < 0.001
         };
-        // 1/924 and 1/1716; about 2^-9 and 2^-10.
+        // The p-values are 1/924 and 1/1716 on the first line, and about 2^-9 and 2^-10 on the
+        // second.
         assert!(!is_worse([(6, 6), (0, 6)]) && is_worse([(7, 7), (0, 6)]));
         assert!(!is_worse([(9, 9_000), (0, 9_000)]) && is_worse([(10, 9_000), (0, 9_000)]));
         assert!(is_worse([(1 << 39, 1 << 40), (1 << 38, 1 << 40)]));

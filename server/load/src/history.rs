@@ -1,4 +1,4 @@
-//! The calls to each group in the last hour, from the totals of all replicas.
+//! One hour of cluster-wide traffic history per group, used for charts and rollout baselines.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,21 +18,21 @@ const RETENTION: Duration = Duration::from_secs(3_600);
 
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 
-/// The most rows that one hour may have. A row takes 40 bytes. With many groups, the periods get
-/// longer to stay within this limit.
+/// Maximum number of rows per hour, at 40 bytes each. Periods lengthen as groups are added, to stay
+/// within this limit.
 const ROWS_MAX: u32 = 1_000_000;
 
-/// The periods of the last hour.
+/// The last hour of traffic, with one period per poll.
 #[derive(Debug, Default)]
 pub struct History {
-    /// The wall clock at the last poll.
+    /// Time of the last poll.
     polled: Option<Timestamp>,
     cursor: Cursor,
-    /// The groups of the last poll. The rows share their names.
+    /// Groups in the last poll, interned so that rows can share their names.
     groups: BTreeSet<Arc<Group>>,
-    /// The periods, the oldest first.
+    /// Oldest first.
     periods: VecDeque<Period>,
-    /// The last minutes in more detail.
+    /// A more detailed history of the last 10 minutes.
     pub recent_history: RecentHistory,
 }
 
@@ -47,20 +47,20 @@ struct Period {
     start: Timestamp,
     end: Timestamp,
     is_partial: bool,
-    /// One row for each group with calls, sorted by group.
+    /// One row per group that received traffic, sorted by group.
     rows: Box<[Row]>,
 }
 
 #[derive(Debug)]
 struct Row {
     group: Arc<Group>,
-    /// The attempts that followed the weights. Rollouts use this field and the next three.
+    /// Attempts routed by weight. Rollouts use this field and the next three.
     requests: u32,
     errors: u32,
     client_faults: u32,
-    /// The mean latency. In all latencies of a row, 0 means that the latency is not known.
+    /// Mean latency. As in the other latency fields, 0 means unknown.
     mean_micros: u32,
-    /// All requests. Charts show this field and the next three.
+    /// All requests, however they were routed. Charts use this field and the next three.
     all_requests: u32,
     failed_requests: u32,
     p50_micros: u32,
@@ -68,13 +68,13 @@ struct Row {
 }
 
 impl History {
-    /// The time until the next poll.
+    /// Returns how long to wait before the next poll.
     pub fn period(&self) -> Duration {
         let groups = u32::try_from(self.groups.len()).unwrap_or(u32::MAX);
         PERIOD_MIN.max(RETENTION * groups / ROWS_MAX)
     }
 
-    /// Adds a poll of all groups. `now` is the wall clock.
+    /// Records a poll of all services, taken at `now`.
     pub fn add(&mut self, now: Timestamp, poll: &Poll) {
         let services: BTreeSet<&str> = poll.services().collect();
         let period = self
@@ -120,7 +120,7 @@ impl History {
             }
         }
 
-        // Periods of the future are dropped too, because the wall clock can be set back.
+        // Drop periods in the future too, in case the wall clock was set back.
         let retained = now.saturating_sub(RETENTION)..now;
         self.periods.retain(|period| retained.contains(&period.end));
 
@@ -136,9 +136,10 @@ impl History {
         }
     }
 
-    /// The calls to some groups of a service in each minute before `until`, the newest first.
-    /// They include the calls that found no instance. Minutes without calls are left out, and so
-    /// is the time before the first call.
+    /// Returns per-minute summaries of the traffic to `groups` before `until`, newest first.
+    ///
+    /// Requests that found no instance are included. Idle minutes and the time before the first
+    /// request are omitted.
     pub fn minutes(&self, service: &str, groups: &[GroupName], until: Timestamp) -> Vec<Summary> {
         let mut minutes: BTreeMap<u64, Summary> = BTreeMap::new();
         let periods = self
@@ -173,7 +174,7 @@ impl History {
             .collect()
     }
 
-    /// The periods of a service that end after `after`.
+    /// Returns the service's periods that ended later than `after`.
     pub fn for_service(&self, service: &str, after: Timestamp) -> LoadHistory {
         let timestamp = |at: Timestamp| SystemTime::from(at).into();
         let first = self.periods.partition_point(|period| period.end <= after);
@@ -263,7 +264,7 @@ mod tests {
 
     use super::*;
 
-    /// An answer in which each of the services had no calls before the window.
+    /// Builds a poll response in which all requests fall within the recent window.
     fn response(process_id: u64, services: usize, requests: u64) -> Option<LoadResponse> {
         let totals = LoadTotals {
             group: "v1".to_owned(),
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_count_once_and_a_lost_replica_marks_its_periods() {
+    fn requests_count_once_and_missed_polls_mark_periods_partial() {
         let mut history = History::default();
         let polls = [
             (response(7, 1, 1_000), response(8, 0, 0)),

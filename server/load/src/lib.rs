@@ -1,8 +1,16 @@
-//! The statistics of the calls that callers report. Alarms, charts and rollouts all use them.
+//! Traffic statistics for alarms, guards, charts and rollouts.
 //!
-//! There is no clock, no I/O and no randomness. Each replica adds reports to its [`totals`]. A
-//! [`poll`] has the totals of all replicas, and the calls of a period are the difference of two.
-//! [`scrape`] reads what instances count themselves.
+//! 1. Callers send load reports to a replica, which accumulates them in [`totals`].
+//! 2. A [`poll`] collects the totals from every replica. The difference between two polls is the
+//!    traffic in that period, so no request is counted twice.
+//! 3. [`history`] and [`recent_history`] retain those periods.
+//! 4. [`findings`] checks them for errors and high latency, and [`causes`] traces errors to a
+//!    dependency.
+//!
+//! [`scrape`] provides a second source of data: the Prometheus metrics that instances export.
+//!
+//! The crate is deterministic: it has no I/O or randomness, and takes the time as an argument.
+//! Reports and scrapes are untrusted, so their counts are clamped and their cardinality is bounded.
 
 pub mod causes;
 pub mod dependencies;

@@ -1,4 +1,4 @@
-//! The calls to one group in a period, as callers reported them.
+//! Request statistics for one group, as reported by callers.
 
 use std::iter::Sum;
 use std::time::Duration;
@@ -10,52 +10,53 @@ use trimtab_registry::rejection::Invalid;
 
 use crate::table::{Row, Sums, Table};
 
-/// The time over which shares and error rates are measured.
+/// The window over which current traffic shares and error rates are measured.
 pub const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
-/// An estimate of the latency needs this much time in flight. Its error is then about a half.
+/// Minimum total in-flight time for a latency estimate, at which it's accurate to about 50%.
 const TIME_IN_FLIGHT_MIN: Duration = Duration::from_secs(4);
 
-/// The called group; `None` if the calls found no instance.
+/// The group that requests were sent to, or `None` if no instance was available.
 pub type TargetGroup = Option<GroupName>;
 
-/// Calls to one group, as callers reported them.
+/// Traffic to one group during a period.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Load {
-    /// Calls that ended within the period.
+    /// Requests that completed during the period.
     pub requests: u64,
-    /// The calls in `requests` that failed.
+    /// Failed requests. Included in `requests`.
     pub errors: u64,
-    /// The failed calls that may be normal for the service, such as NOT_FOUND from a gRPC client.
+    /// Errors that may be routine for the service, such as NOT_FOUND from a gRPC client.
     pub ambiguous_errors: u64,
-    /// The calls with a response that blames the request. They are not in `errors`.
+    /// Requests that received a client error, such as 404. Not included in `errors`.
     pub client_errors: u64,
-    /// The calls with a redirect. They are not in `errors`.
+    /// Requests that were redirected. Not included in `errors`.
     pub redirects: u64,
-    /// Calls that their callers gave up after a usual wait. They are not in `requests`.
+    /// Requests that the caller canceled without an unusually long wait. Not included in
+    /// `requests`.
     pub cancelled: u64,
-    /// Those of `requests` and `cancelled` that had a bucket.
+    /// Completed or canceled requests that had a sticky routing bucket.
     pub sticky_requests: u64,
-    /// Attempts after an attempt in another group. They are not in `requests`.
+    /// Attempts that followed an attempt on another group. Not included in `requests`.
     pub fallback_requests: u64,
-    /// The attempts in `fallback_requests` that failed.
+    /// Failed fallback attempts. Included in `fallback_requests`.
     pub fallback_errors: u64,
-    /// The failed attempts that did not end their request.
+    /// Failed attempts that were retried.
     pub retried: u64,
-    /// Calls that could use no instance of the group. They are not in `requests`.
+    /// Requests that couldn't reach any of the group's instances. Not included in `requests`.
     pub unreachable: u64,
-    /// Sum of the time that calls were in flight, estimated from one sample in each report.
+    /// Total time that requests spent in flight, estimated from one sample per report.
     pub time_in_flight: Duration,
-    /// Sum of the latencies of the successful calls.
+    /// Total latency of successful requests.
     pub latency_total: Duration,
-    /// A histogram of the latencies of the successful calls, if callers report them.
+    /// Latency histogram of successful requests, if callers report one.
     pub latencies: Latencies,
-    /// Time since the last call; `None` without any.
+    /// Time since the last request, if there was one.
     pub last_request_age: Option<Duration>,
 }
 
 impl Load {
-    /// Creates the counts of calls with one status.
+    /// Creates the counts for requests that all completed with `status`.
     pub fn from_status(status: Status, requests: u64) -> Load {
         let count = |outcome| {
             if status.outcome() == outcome {
@@ -74,7 +75,7 @@ impl Load {
         }
     }
 
-    /// Sets the counts that only the table of the same calls has.
+    /// Fills in the redirect, cancellation and sticky counts from the matching per-method table.
     pub fn with_counts_of(self, table: &Table) -> Load {
         let count = |is_counted: fn(&Row) -> bool| {
             table
@@ -91,53 +92,57 @@ impl Load {
         }
     }
 
-    /// The number of calls that succeeded.
+    /// Returns the number of successful requests.
     pub fn successes(&self) -> u64 {
         [self.errors, self.client_errors, self.redirects]
             .into_iter()
             .fold(self.requests, u64::saturating_sub)
     }
 
-    /// The calls that chose their group one by one. Only these show whether it gets its share.
+    /// Returns the number of non-sticky requests.
+    ///
+    /// Only these are routed independently, so only they show whether a group receives its share.
     pub fn independent_requests(&self) -> u64 {
         self.requests
             .saturating_add(self.cancelled)
             .saturating_sub(self.sticky_requests)
     }
 
-    /// The number of calls that failed, were unreachable, or had a client error or a redirect.
+    /// Returns the total of errors, client errors, redirects and unreachable requests.
     pub fn faults(&self) -> u64 {
         (self.requests - self.successes()).saturating_add(self.unreachable)
     }
 
-    /// The number of calls with a client error or a redirect.
+    /// Returns the number of client errors and redirects.
     pub fn client_faults(&self) -> u64 {
         self.client_errors.saturating_add(self.redirects)
     }
 
-    /// Whether most successful calls have a reported latency.
+    /// Returns whether latency was reported for most successful requests.
     pub fn is_timed(&self) -> bool {
         self.latencies.requests() > self.successes() / 2
     }
 
-    /// The mean of the reported latencies. `None` without any.
+    /// Returns the mean reported latency, or `None` if none was reported.
     pub fn mean_latency(&self) -> Option<Duration> {
         let seconds = self.latency_total.as_secs_f64() / self.latencies.requests() as f64;
         Duration::try_from_secs_f64(seconds).ok()
     }
 
-    /// The mean latency by Little's law. If no call has ended, it is a lower bound.
+    /// Estimates mean latency using Little's law. This is a lower bound if no request has
+    /// completed.
     pub fn time_in_flight_per_request(&self) -> Duration {
         self.time_in_flight / u32::try_from(self.requests.max(1)).unwrap_or(u32::MAX)
     }
 
-    /// [`Self::time_in_flight_per_request`], unless it is not needed or its samples are too few.
+    /// Returns [`Self::time_in_flight_per_request`] if latency isn't reported and there are enough
+    /// in-flight samples to estimate it.
     pub fn latency_estimate(&self) -> Option<Duration> {
         let is_useful = !self.is_timed() && self.time_in_flight >= TIME_IN_FLIGHT_MIN;
         is_useful.then(|| self.time_in_flight_per_request())
     }
 
-    /// The sum of both.
+    /// Returns the saturating sum of `self` and `other`.
     pub fn merge(mut self, other: Load) -> Load {
         self.latencies.add(&other.latencies);
         Load {
@@ -165,7 +170,11 @@ impl Load {
     }
 }
 
-/// The group that a load report is about.
+/// Parses the group name in a load report. An empty name means that no instance was available.
+///
+/// # Errors
+///
+/// Returns an error if the name is invalid.
 pub fn parse_target_group(group: &str) -> Result<TargetGroup, Invalid> {
     match group {
         "" => Ok(None),

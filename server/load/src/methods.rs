@@ -1,7 +1,8 @@
-//! Chooses the methods of a service that get rows of their own.
+//! Selects which of a service's methods are tracked individually.
 //!
-//! The score of a name is the number of its recent calls, without those that got 404. A new name
-//! replaces another one only with more than twice its score. So random paths replace no method.
+//! Methods are scored by their recent request count, excluding 404s. A new method needs more than
+//! twice the score of a tracked one to evict it, so requests for random paths can't displace real
+//! methods.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +11,15 @@ use trimtab_proto::requests::method::OTHER;
 
 use crate::table::{Method, Sums, Table};
 
-/// The most methods of a service, without "other".
+/// Maximum number of methods tracked per service, not counting "other".
 pub const METHODS_MAX: usize = 20;
 
-/// With more candidates, the half with the lowest scores is forgotten.
+/// Number of candidates at which the lower-scoring half is evicted.
 const CANDIDATES_MAX: usize = 128;
 
 const HALF_LIFE: Duration = Duration::from_secs(600);
 
-/// The scores of the chosen methods, and of some other names.
+/// Scores for the tracked methods and for the candidates to replace them.
 #[derive(Debug, Default)]
 pub struct Methods {
     selected: BTreeMap<Method, u64>,
@@ -27,7 +28,7 @@ pub struct Methods {
 }
 
 impl Methods {
-    /// Counts the calls of a report. Returns whether a method was replaced.
+    /// Updates the scores from a report, and returns whether a tracked method was evicted.
     pub fn count(&mut self, now: Duration, report: &Table) -> bool {
         if now >= self.halved_at + HALF_LIFE {
             self.halved_at = now;
@@ -57,7 +58,7 @@ impl Methods {
         has_replaced
     }
 
-    /// The name under which the calls of a method are stored.
+    /// Returns `method` if it's tracked individually, and "other" if not.
     pub fn name<'a>(&self, method: &'a str) -> &'a str {
         if self.selected.contains_key(method) {
             method
@@ -66,7 +67,7 @@ impl Methods {
         }
     }
 
-    /// Adds calls to a method that is not chosen yet. Returns whether it has replaced another one.
+    /// Raises an untracked method's score, and returns whether it evicted a tracked method.
     fn propose(&mut self, method: &Method, requests: u64) -> bool {
         let score = self
             .candidates

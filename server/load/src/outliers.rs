@@ -1,13 +1,17 @@
-//! Tells a faulty instance from a bad release, for alarms and guards.
+//! Distinguishes a faulty instance from a bad release, for alarms and guards.
 //!
-//! An instance is an *outlier* if it is among the worst tenth of its group, its rate of faults
-//! is far above that of the next worst instance, and the calls of all the others exclude chance.
-//! An instance without calls is not compared, because callers may have ejected it. An instance that
-//! had faults while it was [`solo`] is no outlier.
+//! An instance is an *outlier* if all of the following hold:
 //!
-//! One window of time can prove an outlier that another one cannot: a short window may have too
-//! few calls, and a long one includes the time in which the instance was healthy. So the faults of
-//! an outlier of any window count against its release in no window.
+//! - It's in the worst 10% of its group.
+//! - Its fault rate is far above that of the worst remaining instance.
+//! - The difference from the remaining instances is statistically significant.
+//! - It had no faults while running [`solo`].
+//!
+//! Instances without traffic aren't compared, because callers may have ejected them.
+//!
+//! An outlier may only show up in some windows: a short one can have too few requests, and a long
+//! one includes the time when the instance was healthy. An outlier found in any window is therefore
+//! excluded from its release's rate in all of them.
 
 pub(crate) mod solo;
 
@@ -21,53 +25,50 @@ use crate::load::Load;
 use crate::rate::{FAILURES_MIN, FAULT_ALARM_THRESHOLD, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
-/// Callers may not name the instances of successful calls. An instance without named calls can
-/// then be a healthy one, or an ejected one. Callers eject at most half of the instances by
-/// default, so another instance has had calls only if at least so many others are ready.
+/// Minimum number of ready peers when successful requests aren't attributed to instances.
+///
+/// Without attribution, a healthy instance looks the same as an ejected one. Callers eject at most
+/// half of the instances by default, so with this many peers, at least one received traffic.
 const UNATTRIBUTED_PEERS_MIN: usize = 2;
 
-/// The outliers of a service, for one kind of fault.
+/// A service's outliers for one kind of fault.
 #[derive(Debug)]
 pub(crate) struct OutlierAnalysis<'a> {
-    /// The kind of fault.
     pub(crate) fault: Fault,
-    /// The outliers of all groups that this window proves.
+    /// Outliers detected in this window, across all groups.
     pub(crate) outliers: Vec<Outlier<'a>>,
-    /// What is known about each group that has an outlier, without that instance.
+    /// Adjusted counts for each group that has an outlier.
     remainders: BTreeMap<&'a GroupName, Remainder>,
 }
 
-/// A group without its outliers.
+/// A group's counts after excluding its outliers.
 #[derive(Debug)]
 struct Remainder {
-    /// The faults that still count against the group.
+    /// Faults that still count against the group.
     faults: u64,
-    /// The calls of its other instances.
+    /// Requests to the remaining instances.
     requests: u64,
 }
 
-/// An instance with far more faults than the others of its group.
+/// An instance with a far higher fault rate than the rest of its group.
 #[derive(Debug)]
 pub(crate) struct Outlier<'a> {
-    /// The group of the instance.
     pub(crate) group: &'a GroupName,
-    /// The id of the instance.
     pub(crate) id: InstanceId,
-    /// The faults of the instance.
     pub(crate) faults: u64,
-    /// The faults of all instances of the group.
+    /// Total faults in the group, including this instance's.
     pub(crate) group_faults: u64,
-    /// The probability that an instance which equals the others would look so bad, from 0 to 1.
+    /// The p-value of the difference between this instance and its peers.
     pub(crate) p_value: f64,
 }
 
-/// An instance among the worst tenth of its group.
+/// An instance in the worst 10% of its group.
 struct Candidate {
     id: InstanceId,
     rate: Rate,
-    /// The rate of the worst instance that is not among the worst tenth.
+    /// Highest fault rate among the other 90% of instances.
     next_worst: Rate,
-    /// The calls of all instances that are not among the worst tenth.
+    /// Combined fault rate of the other 90% of instances.
     others: Rate,
 }
 
@@ -77,7 +78,7 @@ impl Candidate {
             && self.rate.is_significantly_above(self.others)
     }
 
-    /// The faults beyond those that the instance would have had at the rate of the others.
+    /// Returns how many more faults the instance had than expected at its peers' rate.
     fn extra_faults(&self) -> u64 {
         let expected = (self.others.fraction() * self.rate.requests as f64) as u64;
         self.rate.faults.saturating_sub(expected)
@@ -85,8 +86,10 @@ impl Candidate {
 }
 
 impl<'a> OutlierAnalysis<'a> {
-    /// Finds the outliers. `was_solo` says whether an instance had faults in the time of `load`
-    /// while it was [`solo`]. `known` are the outliers of all windows.
+    /// Finds the outliers in `load`.
+    ///
+    /// `was_solo` reports whether an instance had faults while running [`solo`] during this window.
+    /// `known` contains the outliers already found in any window.
     pub(crate) fn new(
         view: &'a ServiceView,
         load: &'a ServiceLoad,
@@ -146,10 +149,10 @@ impl<'a> OutlierAnalysis<'a> {
         }
     }
 
-    /// The rate that counts against a release. `load` is from all callers, or from one identity.
+    /// Returns a release's fault rate excluding outliers.
     ///
-    /// This limits the faults instead of subtracting those of the outliers. So a false
-    /// report about an instance cannot hide the faults that another caller reports.
+    /// `load` may cover all callers or a single identity. The fault count is capped rather than
+    /// reduced, so that a false report about an instance can't hide another caller's faults.
     pub(crate) fn rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.fault.rate(load);
         let Some(remainder) = self.remainders.get(group) else {
@@ -161,8 +164,10 @@ impl<'a> OutlierAnalysis<'a> {
         }
     }
 
-    /// The rate with which a release can show that it is the better one. The calls of its outliers
-    /// are no evidence for that, so the rate has at most as many calls as its other instances.
+    /// Returns the rate to use when `group` is the reference in a comparison.
+    ///
+    /// Requests to outliers aren't evidence that the release is healthy, so the sample size is
+    /// capped at the traffic to its other instances.
     fn comparison_rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.rate(group, load);
         let Some(remainder) = self.remainders.get(group) else {
@@ -174,7 +179,7 @@ impl<'a> OutlierAnalysis<'a> {
         Rate { requests, faults }
     }
 
-    /// The best of the `others` with clearly fewer faults than `group`, and its rate.
+    /// Returns the best of `others` and its fault rate, if it's significantly better than `group`.
     pub(crate) fn significantly_better<'l>(
         &self,
         (group, load): (&GroupName, &Load),
@@ -185,9 +190,10 @@ impl<'a> OutlierAnalysis<'a> {
     }
 }
 
-/// The `requests` to a release whose instance is not named, if they are most of its successes. The
-/// reports of a group and of its instances can arrive at different times, so a few calls are often
-/// unnamed.
+/// Returns the number of requests that aren't attributed to an instance.
+///
+/// Group and instance reports can arrive at different times, so small gaps are normal. The result
+/// is 0 unless most successful requests are unattributed.
 fn unattributed_requests(attributed: Rate, requests: u64) -> f64 {
     let unattributed = requests.saturating_sub(attributed.requests) as f64;
     let successes = requests.saturating_sub(attributed.faults) as f64;
@@ -198,17 +204,17 @@ fn unattributed_requests(attributed: Rate, requests: u64) -> f64 {
     }
 }
 
-/// The worst instances of one release, if there are others to compare them with.
+/// Returns a release's worst instances, provided they have peers to compare against.
 ///
-/// `requests` are all calls to the release. Callers may not name the instance of a successful call.
-/// Such calls are divided by capacity among the `instances` that are ready or had faults.
+/// `requests` is the release's total. Unattributed requests are distributed by capacity across the
+/// instances that are ready or had faults.
 fn candidates(
     reported: &BTreeMap<InstanceId, Rate>,
     requests: u64,
     instances: &[&Instance],
 ) -> Vec<Candidate> {
-    // An instance may have left since its faults, so that its capacity is not known. It then gets
-    // the largest capacity of the group.
+    // The capacity of an instance that has since deregistered is unknown, so assume the group's
+    // largest.
     let largest = instances.iter().map(|instance| instance.capacity()).max();
     let mut capacities: BTreeMap<_, _> = reported
         .keys()
@@ -240,7 +246,7 @@ fn candidates(
             .then(b.requests.cmp(&a.requests))
     });
 
-    // The worst tenth, and at least one instance, are compared with the other instances.
+    // Compare the worst 10% (at least one instance) with the rest.
     let worst_count = (ranked.len() / 10).max(1);
     let Some((worst, others)) = ranked.split_at_checked(worst_count) else {
         return Vec::new();

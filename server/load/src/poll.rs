@@ -1,4 +1,4 @@
-//! The totals of all replicas at one time, and the calls between two such polls.
+//! Collects every replica's totals, and computes the traffic between consecutive polls.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,30 +15,31 @@ use crate::service_load::{ClusterLoad, ServiceLoad};
 use crate::table::Table;
 use crate::totals;
 
-/// The answers of all replicas to one request for their totals.
+/// A snapshot of every replica's totals.
 #[derive(Debug, Default)]
 pub struct Poll {
-    /// The process id of each replica. `None` if it did not answer.
+    /// Each replica's process ID, or `None` if it didn't respond.
     replicas: BTreeMap<ReplicaId, Option<u64>>,
-    /// The totals by service, each with its replica.
+    /// Per-replica totals, keyed by service.
     services: HashMap<String, Vec<(ReplicaId, ServiceLoadTotals)>>,
-    /// The dependencies, by the service of their callers. Each page of a poll repeats the failing
-    /// ones.
+    /// Dependency totals, keyed by calling service. The inner map deduplicates failing
+    /// dependencies, which are repeated on every page of a poll.
     dependencies: HashMap<String, HashMap<DependencyRow, DependencyTotals>>,
 }
 
-/// Identifies the totals of one dependency among those of the calling service.
+/// Key for one of a calling service's dependency totals.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct DependencyRow {
     replica: ReplicaId,
     caller_group: String,
-    /// The called service.
+    /// The service being called.
     service: String,
     is_verified: bool,
 }
 
-/// The totals at the last poll. They are subtracted from the next poll, so each reported call is in
-/// at most one period.
+/// The previous poll's totals.
+///
+/// Subtracting them from the next poll ensures that each request is counted in at most one period.
 #[derive(Debug, Default)]
 pub struct Cursor {
     replicas: BTreeMap<ReplicaId, Option<u64>>,
@@ -46,15 +47,14 @@ pub struct Cursor {
     outgoing: HashMap<(String, DependencyRow), Requests>,
 }
 
-/// Identifies one row of the totals of a replica.
+/// Key for one row of a replica's totals.
 #[derive(Debug, Eq, Hash, PartialEq)]
 struct Row {
     replica: ReplicaId,
-    /// Whether the calls named their group.
+    /// Whether the requests were routed by name or rule rather than by weight.
     is_by_name: bool,
-    /// The names of the service, the group, the kind of the row, the instance and the identity,
-    /// joined with spaces. The result is unambiguous, because only the last name can contain a
-    /// space.
+    /// The service, group, row kind, instance and identity, joined with spaces. This is unambiguous
+    /// because only the identity can contain a space.
     names: String,
 }
 
@@ -65,19 +65,21 @@ struct RowTotals {
     samples: Samples,
 }
 
-/// The calls between two polls.
+/// The traffic between two polls.
 #[derive(Debug, Default)]
 pub struct Period {
-    /// The calls to each service, in the order in which the services were named. Calls by rule or
-    /// by name are only in the field `by_name`.
+    /// Traffic per service, in the order requested. Requests routed by name or rule appear only in
+    /// `by_name`.
     pub services: Vec<ServiceLoad>,
-    /// Whether calls may be missing, because a replica has restarted or missed one of the polls.
+    /// Whether requests may be missing because a replica restarted or missed a poll.
     pub is_partial: bool,
 }
 
 impl Poll {
-    /// Adds the answer of a replica, or that it did not answer. A poll of many services has several
-    /// answers of each replica. A replica counts only if one process gave all of them.
+    /// Records a replica's response, or `None` if it didn't respond.
+    ///
+    /// Large polls are paginated. A replica counts as unreachable unless the same process served
+    /// every page.
     pub fn add(&mut self, replica: ReplicaId, response: Option<LoadResponse>) {
         let process = response.as_ref().map(|response| response.process_id);
         let known = self.replicas.entry(replica).or_insert(process);
@@ -107,7 +109,7 @@ impl Poll {
         }
     }
 
-    /// The rows of a service, each with its replica and whether its calls named their group.
+    /// Returns a service's rows as `(replica, is_by_name, totals)`.
     fn rows(&self, service: &str) -> impl Iterator<Item = (ReplicaId, bool, &LoadTotals)> {
         let responses = self.services.get(service).into_iter().flatten();
         responses.flat_map(|(replica, totals)| {
@@ -116,8 +118,9 @@ impl Poll {
         })
     }
 
-    /// The recent calls of each dependency in this poll, by the service and the group of the
-    /// callers, and then the called service. A name is empty if the callers have not given it.
+    /// Returns recent traffic keyed by `(caller service, caller group, dependency)`.
+    ///
+    /// Names that the caller didn't provide are empty.
     pub fn dependencies(&self) -> BTreeMap<(&str, &str, &str), Requests> {
         let mut sums = BTreeMap::<_, Requests>::new();
         for row in self.dependencies.values().flat_map(HashMap::values) {
@@ -129,7 +132,7 @@ impl Poll {
         sums
     }
 
-    /// The recent failed calls between services.
+    /// Returns the recent failed requests between services.
     pub fn failed_requests(&self) -> FailedRequests {
         let mut failed = FailedRequests::default();
         for row in self.dependencies.values().flat_map(HashMap::values) {
@@ -140,7 +143,7 @@ impl Poll {
         failed
     }
 
-    /// The replicas that did not answer.
+    /// Returns the replicas that didn't respond.
     pub fn unreachable(&self) -> impl Iterator<Item = ReplicaId> {
         self.replicas
             .iter()
@@ -148,28 +151,28 @@ impl Poll {
             .map(|(replica, _)| *replica)
     }
 
-    /// The failed calls to a service within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
+    /// Returns a service's error count for the last [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
     pub fn recent_errors(&self, service: &str) -> u64 {
         self.rows(service)
             .map(|(.., row)| row)
-            // The rows of instances and identities repeat calls that the row of their group has.
+            // Instance and identity rows duplicate requests that are already in their group's row.
             .filter(|row| row.instance_id.is_empty() && row.identity.is_empty())
             .map(|row| totals::since(row, None).errors)
             .fold(0, u64::saturating_add)
     }
 
-    /// Forgets the replicas that did not answer, unless they may have callers.
+    /// Drops unreachable replicas that are known to have no callers.
     pub fn forget_idle_replicas(&mut self, may_have_callers: impl Fn(ReplicaId) -> bool) {
         self.replicas
             .retain(|replica, process| process.is_some() || may_have_callers(*replica));
     }
 
-    /// The services with calls, in any order.
+    /// Returns the services that have traffic, in arbitrary order.
     pub(crate) fn services(&self) -> impl Iterator<Item = &str> {
         self.services.keys().map(String::as_str)
     }
 
-    /// The calls within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
+    /// Returns the traffic in the last [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
     pub fn recent(&self) -> ClusterLoad {
         let mut cluster = ClusterLoad::default();
         cluster.unreachable.extend(self.unreachable());
@@ -187,7 +190,7 @@ impl Poll {
 }
 
 impl Cursor {
-    /// Returns the calls to these services since the last poll. `None` for the first poll.
+    /// Returns the traffic to `services` since the previous poll, or `None` on the first poll.
     pub fn advance<'a>(
         &mut self,
         poll: &Poll,
@@ -211,8 +214,9 @@ impl Cursor {
         (!is_first_poll).then_some(period)
     }
 
-    /// Stores the totals of the calls to a service, and returns their growth since `before`. Sets
-    /// `is_partial` if the growth of a row is not known.
+    /// Saves a service's inbound totals and returns their increase since `before`.
+    ///
+    /// Sets `is_partial` if any row's increase is unknown.
     fn advance_requests(
         &mut self,
         before: &Cursor,
@@ -255,8 +259,7 @@ impl Cursor {
         }
     }
 
-    /// Stores the totals of the verified calls from a service, and adds their growth since `before`
-    /// to its `load`.
+    /// Saves a service's verified outbound totals and adds their increase since `before` to `load`.
     fn advance_outgoing(
         &mut self,
         before: &Cursor,
@@ -280,15 +283,14 @@ impl Cursor {
         }
     }
 
-    /// Whether the same process of a replica has answered the last poll and this one. Only then can
-    /// its totals be subtracted.
+    /// Returns whether the same replica process served both polls, making their totals comparable.
     fn has_same_process(&self, poll: &Poll, replica: ReplicaId) -> bool {
         let process = poll.replicas.get(&replica).copied().flatten();
         process.is_some() && self.replicas.get(&replica) == Some(&process)
     }
 }
 
-/// Adds to `sum` the calls by which a row has grown since its `earlier` totals.
+/// Adds a row's increase since `earlier` to `sum`.
 fn add_delta(
     sum: &mut ServiceLoad,
     row: &LoadTotals,

@@ -1,14 +1,13 @@
-//! Rates of faults, and the comparisons within one window that alarms and guards use.
+//! Fault rates, and the single-window comparisons used by alarms and guards.
 //!
-//! For an alarm, a release clearly fails more calls than another one if all of this is true:
+//! A release's error rate is significantly above another's if all of the following hold:
 //!
-//! - at least 10 of its calls failed;
-//! - its rate is beyond the [`Threshold`] of 3 times the other's rate, and one point more;
-//! - the difference is not chance: two equal releases would differ so much less than once in
-//!   100,000 times.
+//! - At least 10 of its requests failed.
+//! - Its rate exceeds the [`Threshold`]: 3 times the other rate, and one percentage point higher.
+//! - Identical releases would differ that much less than once in 100,000 comparisons.
 //!
-//! The calls without a success are compared in the same way. `switch`, `canary` and `shift` are
-//! refused by the same rule. Rollouts use lower thresholds, because they collect calls for longer.
+//! The same rule applies to unsuccessful requests, and guards use it to reject `switch`, `canary`
+//! and `shift`. Rollouts collect more data, so they use tighter thresholds.
 
 use std::iter::Sum;
 use std::time::Duration;
@@ -19,57 +18,56 @@ use crate::fisher_test;
 use crate::load::Load;
 use crate::threshold::Threshold;
 
-/// Minimum number of failed calls. Fewer failures may have one cause, such as a broken connection.
+/// Minimum error count for a finding. Fewer could come from one event, such as a broken connection.
 pub const FAILURES_MIN: u64 = 10;
 
-/// The threshold of an alarm for a rate of faults.
+/// Alarm threshold for fault rates.
 pub const FAULT_ALARM_THRESHOLD: Threshold = Threshold::new(3.0, 0.01);
 
-/// The threshold of an alarm for a latency, in milliseconds.
+/// Alarm threshold for latency, in milliseconds.
 pub const LATENCY_ALARM_THRESHOLD: Threshold = Threshold::new(3.0, 10.0);
 
-/// The part of a release's calls that must be beyond [`LATENCY_ALARM_THRESHOLD`].
+/// Fraction of requests that must exceed [`LATENCY_ALARM_THRESHOLD`] for a release to be slow.
 pub const SLOW_FRACTION: f64 = 0.75;
 
-/// The timed calls that a release needs for a comparison of latencies.
+/// Latency samples required for the standard comparison.
 const TIMED_MIN: u64 = 50;
-/// With at least this many calls, a slow release is still found, but by a stricter rule.
+/// Latency samples required for the stricter comparison used at low traffic.
 const FEW_TIMED_MIN: u64 = 5;
 
-/// Estimated latencies are rough, so they must differ by this factor.
+/// Factor by which estimated latencies must differ. It's large because the estimates are rough.
 const ESTIMATE_FACTOR: u32 = 10;
-/// An estimated latency must also be longer than this to count as slow.
+/// Estimated latencies up to this value never count as slow.
 const SLOW_ESTIMATE: Duration = Duration::from_secs(1);
 
-/// A difference that is less probable than this is not chance.
+/// Significance level for alarms and guards.
 pub const ALPHA: f64 = 1e-5;
 
-/// An outcome of a call that counts against a release.
+/// A request outcome that counts against a release.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Fault {
-    /// The call failed, or found the group unreachable.
+    /// The request failed or couldn't reach the group.
     Failure,
-    /// The call had any end but a success: a failure, a client error or a redirect. So a release
-    /// that turns a 500 into a 400 has no more of these.
+    /// A failure, client error or redirect. Turning a 500 into a 400 leaves this count unchanged.
     Unsuccessful,
 }
 
-/// How many of some calls had a fault.
+/// A fault count and its sample size.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Rate {
-    /// All calls.
+    /// Total number of requests.
     pub requests: u64,
-    /// The calls that had the fault.
+    /// Number of requests that had the fault.
     pub faults: u64,
 }
 
 // === impl Fault ===
 
 impl Fault {
-    /// Both kinds of faults, the more severe one first.
+    /// Both kinds of fault, most severe first.
     pub const ALL: [Fault; 2] = [Fault::Failure, Fault::Unsuccessful];
 
-    /// Whether a call with this status has the fault.
+    /// Returns whether `status` counts as this kind of fault.
     pub fn includes(self, status: Status) -> bool {
         match status.outcome() {
             Outcome::Failure => true,
@@ -78,7 +76,7 @@ impl Fault {
         }
     }
 
-    /// How many calls of `load` had this fault.
+    /// Returns the rate of this fault in `load`.
     pub fn rate(self, load: &Load) -> Rate {
         Rate {
             requests: load.requests.saturating_add(load.unreachable),
@@ -89,19 +87,19 @@ impl Fault {
         }
     }
 
-    /// The name of such calls.
+    /// Returns the term that messages use for requests with this fault.
     pub fn noun(self) -> &'static str {
         match self {
-            Fault::Failure => "failed calls",
-            Fault::Unsuccessful => "unsuccessful calls",
+            Fault::Failure => "failed requests",
+            Fault::Unsuccessful => "unsuccessful requests",
         }
     }
 
-    /// The verb in a sentence such as "v2 fails 3.0% of its calls".
-    pub fn verb(self) -> &'static str {
+    /// Returns the rate's name with its article, as in "v2 has an error rate of 3.0%".
+    pub fn rate_phrase(self) -> &'static str {
         match self {
-            Fault::Failure => "fails",
-            Fault::Unsuccessful => "has no success in",
+            Fault::Failure => "an error rate",
+            Fault::Unsuccessful => "a non-success rate",
         }
     }
 }
@@ -109,8 +107,9 @@ impl Fault {
 // === impl Rate ===
 
 impl Rate {
-    /// The probability that this rate is so far above `lower` by chance, by Fisher's exact test. It
-    /// is 1 unless this is the higher rate.
+    /// Returns the p-value for this rate being higher than `lower`, using Fisher's exact test.
+    ///
+    /// The result is 1 if this rate isn't higher.
     pub fn p_value_above(self, lower: Rate) -> f64 {
         if self.fraction() <= lower.fraction() {
             return 1.0;
@@ -119,7 +118,7 @@ impl Rate {
         fisher_test::p_value([row(self), row(lower)])
     }
 
-    /// The requests that ended in a group, and the failed ones. A retried request counts once.
+    /// Returns the error rate of requests that completed in a group, counting retried ones once.
     pub fn from_requests(load: &Load) -> Rate {
         let failed = load.errors.saturating_add(load.fallback_errors);
         let retried = load.retried.min(failed);
@@ -132,17 +131,17 @@ impl Rate {
         }
     }
 
-    /// The part of the calls with a fault, 0 to 1.
+    /// Returns the rate as a fraction from 0 to 1.
     pub fn fraction(self) -> f64 {
         self.faults as f64 / self.requests.max(1) as f64
     }
 
-    /// The part as text, such as "3.0%".
+    /// Formats the rate as a percentage, such as "3.0%".
     pub fn percent(self) -> String {
         format!("{:.1}%", self.fraction() * 100.0)
     }
 
-    /// The sum of both.
+    /// Returns the combined rate of both samples.
     pub fn merge(self, other: Rate) -> Rate {
         Rate {
             requests: self.requests.saturating_add(other.requests),
@@ -150,18 +149,18 @@ impl Rate {
         }
     }
 
-    /// Whether this rate is beyond the threshold that follows from `other`, and chance does not
-    /// explain that it is higher.
+    /// Returns whether this rate exceeds `threshold` relative to `other`, and is significantly
+    /// higher than `other`.
     pub fn is_worse(self, other: Rate, threshold: Threshold) -> bool {
         self.fraction() > threshold.above(other.fraction()) && self.p_value_above(other) < ALPHA
     }
 
-    /// Whether this rate is high enough for an alarm, by the rule of this module.
+    /// Returns whether this rate is far enough above `other` for an alarm. See the module docs.
     pub fn is_significantly_above(self, other: Rate) -> bool {
         self.faults >= FAILURES_MIN && self.is_worse(other, FAULT_ALARM_THRESHOLD)
     }
 
-    /// The lowest of the rates that are clearly below this one.
+    /// Returns the lowest of `others` that is significantly below this rate.
     pub fn significantly_lower<N>(
         self,
         others: impl Iterator<Item = (N, Rate)>,
@@ -178,14 +177,13 @@ impl Sum for Rate {
     }
 }
 
-/// Whether it may be chance that `count` of `total` calls have a property that each call has with
-/// the probability `expected`. Uses Chernoff's bound.
+/// Returns whether `count` out of `total` is statistically consistent with the fraction `expected`.
 pub fn is_within_noise(count: u64, total: u64, expected: f64) -> bool {
     chernoff_bound(count, total, expected) >= ALPHA
 }
 
-/// Chernoff's bound of the probability that chance puts `count` of `total` calls at least this far
-/// from the fraction `expected`, in the same direction.
+/// Returns the one-sided Chernoff bound on the probability of deviating from the fraction
+/// `expected` by at least as much as `count` out of `total` does.
 pub fn chernoff_bound(count: u64, total: u64, expected: f64) -> f64 {
     let fraction = count as f64 / total.max(1) as f64;
     let term = |fraction: f64, expected: f64| match fraction {
@@ -196,19 +194,21 @@ pub fn chernoff_bound(count: u64, total: u64, expected: f64) -> f64 {
     (-(total as f64) * divergence).exp()
 }
 
-/// Whether a group got less than half of its share of `all` calls, beyond chance. `share` is 0 to
-/// 1.
+/// Returns whether a group received less than half its `share` (0 to 1) of `all` requests, and the
+/// shortfall is statistically significant.
 pub fn misses_share(requests: u64, all: u64, share: f64) -> bool {
     (requests as f64) < all as f64 * share / 2.0 && !is_within_noise(requests, all, share)
 }
 
-/// Whether a count is above its limit by 3 standard deviations of a Poisson count, and 3 more.
+/// Returns whether a Poisson `count` exceeds `limit` by more than three standard deviations plus 3.
 pub fn significantly_exceeds(count: f64, limit: f64) -> bool {
     count > limit + 3.0 * limit.sqrt() + 3.0
 }
 
-/// The median latency of `other`, if it is clearly faster than `load`: three quarters of the calls
-/// of `load` take more than 3 times that median. With few calls, they must take 3 times its p99.
+/// Returns the median latency of `other` if it's much faster than `load`.
+///
+/// That is the case when 75% of the requests in `load` take over 3 times that median, and over 10
+/// ms longer. If `load` has few samples, they're compared with the p99 instead.
 pub fn median_if_much_faster(load: &Load, other: &Load) -> Option<Duration> {
     let requests = load.latencies.requests();
     if requests < FEW_TIMED_MIN || other.latencies.requests() < TIMED_MIN {
@@ -227,7 +227,9 @@ pub fn median_if_much_faster(load: &Load, other: &Load) -> Option<Duration> {
     }
 }
 
-/// The estimated latency of a release without reported latencies, if it is far above another's.
+/// Returns the estimated latency of `load` if it's far above that of `other`.
+///
+/// Only applies when callers don't report latency.
 pub fn slow_estimate(load: &Load, other: &Load) -> Option<Duration> {
     let baseline = other
         .time_in_flight_per_request()
@@ -261,20 +263,20 @@ mod tests {
         assert!(is_worse((1_000, 100), (9_000, 180)));
         for (description, one, other) in [
             ("too few failures", (9, 9), (540, 0)),
-            ("the other had no calls", (540, 160), (0, 0)),
-            ("1 % is well", (100_000, 1_000), (100_000, 0)),
+            ("the other had no traffic", (540, 160), (0, 0)),
+            ("1% is within the margin", (100_000, 1_000), (100_000, 0)),
             ("not 3 times as many", (10_000, 600), (10_000, 300)),
-            ("both fail alike", (600, 180), (600, 175)),
+            ("similar error rates", (600, 180), (600, 175)),
             ("the other one fails more", (600, 0), (600, 180)),
-            ("all calls of both fail", (600, 600), (600, 600)),
-            ("it may be chance", (50, 10), (50, 2)),
+            ("both fail every request", (600, 600), (600, 600)),
+            ("not significant", (50, 10), (50, 2)),
         ] {
             assert!(!is_worse(one, other), "{description}");
         }
     }
 
     #[test]
-    fn best_of_the_others_is_named() {
+    fn significantly_lower_picks_the_lowest_rate() {
         let others = [rate(600, 12), rate(600, 0), rate(600, 180)];
         let named = ["v1", "v2", "v3"].into_iter().zip(others);
         let best = rate(600, 180)
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_that_fail_equally_give_no_alarm() {
+    fn equal_error_rates_raise_no_alarm() {
         let mut rng = SmallRng::seed_from_u64(7);
         let mut requests = |requests: u64, fraction: f64| {
             let failed = (0..requests).filter(|_| rng.random_bool(fraction)).count();
@@ -318,13 +320,13 @@ mod tests {
         assert!(is_slow(&with_latencies(&[(10, 8), (50, 90)])));
         assert!(
             !is_slow(&with_latencies(&[(30, 8), (30, 90)])),
-            "half of the calls"
+            "only half of the requests are slow"
         );
         assert!(!is_slow(&with_latencies(&[(600, 16)])), "twice as long");
-        assert!(!is_slow(&with_latencies(&[(40, 90)])), "too few calls");
+        assert!(!is_slow(&with_latencies(&[(40, 90)])), "too few requests");
         assert!(
             is_slow(&with_latencies(&[(10, 2_000)])),
-            "few calls, but far slower"
+            "few requests, but far slower"
         );
         let fast = with_latencies(&[(600, 1)]);
         assert!(median_if_much_faster(&with_latencies(&[(600, 8)]), &fast).is_none());

@@ -1,6 +1,6 @@
-//! The calls to each service in the last 10 minutes, as the long windows of its alarms.
+//! The last 10 minutes of each service's traffic, from which the long alarm windows are built.
 //!
-//! It has only the calls that followed the weights, and knows neither methods nor identities.
+//! Only requests routed by weight are included, with no breakdown by method or identity.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -19,61 +19,59 @@ use crate::outliers::solo::{SoloAges, SoloTracker};
 use crate::rate::{FAILURES_MIN, FAULT_ALARM_THRESHOLD, Fault, Rate, misses_share};
 use crate::service_load::ServiceLoad;
 
-/// The lengths of the long windows. They consist of whole slices, so they can be a little shorter.
+/// Nominal window lengths. Windows consist of whole slices, so they can be slightly shorter.
 const WINDOWS: [Duration; 3] = [Duration::from_secs(60), Duration::from_secs(180), RETENTION];
 const RETENTION: Duration = Duration::from_secs(600);
 const SLICE: Duration = Duration::from_secs(20);
 
-/// Callers report once a second, so calls from before a change arrive for some time after it.
+/// How long after a route change reports may still include older traffic. Callers report once a
+/// second.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// For how long a release that has got all calls is compared with those that it has replaced.
+/// How long after a switch the new release is compared with the releases it replaced.
 const SWITCH_TRACKING: Duration = Duration::from_secs(3_600);
 
-/// The failures on each side of a switch are known from at least so many calls. After the switch,
-/// they are also counted for at least this time.
+/// Target sample size for the error rate on each side of a switch. The sample after the switch also
+/// spans at least `AFTER_SWITCH`.
 const AROUND_SWITCH_REQUESTS: u64 = 30;
 const AFTER_SWITCH: Duration = Duration::from_secs(30);
 
-/// The calls of all services.
+/// Recent traffic for all services.
 #[derive(Debug, Default)]
 pub struct RecentHistory {
-    /// The slices of each service, the oldest first.
+    /// Each service's time slices, oldest first.
     slices: HashMap<String, VecDeque<Slice>>,
-    /// The instances of each service that had faults while they were alone.
     solo: HashMap<String, SoloTracker>,
-    /// The last switch of each service, while it is watched.
+    /// Each service's latest switch, kept for `SWITCH_TRACKING`.
     switches: HashMap<String, Switch>,
 }
 
-/// A change of the last hour that gave all calls to a newer release.
+/// A route change in the last hour that sent all traffic to a newer release.
 #[derive(Debug)]
 struct Switch {
     revision: Revision,
     at: Timestamp,
     group: GroupName,
     before: Option<BeforeSwitch>,
-    /// The failures around the switch. `None` if this replica has not seen the first calls after
-    /// it.
+    /// `None` if this replica missed the first requests after the switch.
     around: Option<AroundSwitch>,
 }
 
-/// The failures just before and just after a switch.
+/// Error rates immediately before and after a switch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AroundSwitch {
-    /// The last calls to the replaced releases.
+    /// Measured over the last requests to the old releases.
     pub(crate) before: Rate,
-    /// The first calls to the new release.
+    /// Measured over the first requests to the new release.
     pub(crate) after: Rate,
 }
 
-/// The long windows of one service, the shortest first.
+/// A service's 1, 3 and 10 minute windows, shortest first.
 #[derive(Debug, Default)]
 pub struct LongWindows {
     pub(crate) all: Vec<Window>,
-    /// The windows without the time before the last change of the weights, or before the last gap
-    /// in the calls of a release. Releases can be compared only in these windows. `None` if no time
-    /// had to be left out, so that `all` can be used.
+    /// The windows truncated at the last weight change or gap in a release's traffic, so that
+    /// releases are comparable. `None` if `all` needed no truncation.
     pub(crate) since_change: Option<Vec<Window>>,
     pub(crate) before_switch: Option<BeforeSwitch>,
     pub(crate) around_switch: Option<AroundSwitch>,
@@ -86,15 +84,16 @@ pub(crate) struct Window {
     pub(crate) load: ServiceLoad,
 }
 
-/// The calls of the replaced releases in the 10 minutes before a switch. If a plan has accepted
-/// that the new release differs from them, these are instead the new release's own calls before the
-/// switch.
+/// Traffic to the old releases in the 10 minutes before a switch.
+///
+/// If the rollout plan allowed the new release to differ from them, this holds the new release's
+/// own pre-switch traffic instead.
 #[derive(Clone, Debug)]
 pub(crate) struct BeforeSwitch {
-    /// The release with the highest weight among those whose calls are in `load`.
+    /// The highest-weighted release included in `load`.
     pub(crate) group: GroupName,
     pub(crate) load: Load,
-    /// The calls to all releases in each second.
+    /// Requests per second across all releases.
     pub(crate) rate: f64,
 }
 
@@ -105,8 +104,7 @@ struct Slice {
     instances: BTreeMap<(GroupName, InstanceId), InstanceRequests>,
 }
 
-/// The counts of one instance. A [`Load`] is not used here, because its histogram makes it far
-/// larger.
+/// Per-instance counts. Much smaller than a [`Load`], which includes a histogram.
 #[derive(Clone, Copy, Debug, Default)]
 struct InstanceRequests {
     requests: u64,
@@ -117,7 +115,7 @@ struct InstanceRequests {
 // === impl RecentHistory ===
 
 impl RecentHistory {
-    /// Adds the calls of a period.
+    /// Records a service's traffic during `period`.
     pub fn add(&mut self, service: &str, period: Range<Timestamp>, load: &ServiceLoad) {
         if let Some(switch) = self.switches.get_mut(service) {
             switch.add(period.end, load);
@@ -146,7 +144,7 @@ impl RecentHistory {
         }
     }
 
-    /// Drops the old slices. It also drops those of the future, because the clock can be set back.
+    /// Drops expired slices, and any that are in the future because the clock was set back.
     pub fn expire(&mut self, now: Timestamp) {
         let retained = now.saturating_sub(RETENTION)..=now;
         self.slices.retain(|_, slices| {
@@ -159,7 +157,7 @@ impl RecentHistory {
         });
     }
 
-    /// Keeps the calls from before each switch to a new release, for an hour.
+    /// Snapshots the traffic before each switch to a newer release, and keeps it for an hour.
     pub fn track_switches(&mut self, registry: &Registry, now: Timestamp) {
         let mut known = std::mem::take(&mut self.switches);
         for service in registry.services() {
@@ -185,7 +183,7 @@ impl RecentHistory {
         }
     }
 
-    /// The long windows of a service that end at `now`.
+    /// Returns a service's long windows, ending at `now`.
     pub fn windows(&self, service: &Service, now: Timestamp) -> LongWindows {
         let name = service.name().as_str();
         let Some(slices) = self.slices.get(name) else {
@@ -217,7 +215,7 @@ impl RecentHistory {
     }
 }
 
-/// The change of the last hour that gave all calls to a newer release.
+/// Returns the latest weight change if it was a switch to a newer release within the last hour.
 fn tracked_switch(service: &Service, now: Timestamp) -> Option<&RouteChange> {
     let change = service.last_weight_change()?;
     let group = change.after.weights.only()?;
@@ -230,7 +228,7 @@ fn tracked_switch(service: &Service, now: Timestamp) -> Option<&RouteChange> {
     (!is_rollback).then_some(change)
 }
 
-/// Whether the release of a switch was judged by a plan that may have accepted a difference.
+/// Returns whether the new release was rolled out with `--threshold` or `--ignore`.
 fn has_custom_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
     let Some(rollout) = registry.rollouts().for_service(&switch.service).next() else {
         return false;
@@ -240,7 +238,7 @@ fn has_custom_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
     canary_group == switch.after.weights.only() && !is_default
 }
 
-/// Sums up the newest `count` slices, for each length of a window.
+/// Builds a window of each length from at most the newest `count` slices.
 fn windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window> {
     let mut windows = Vec::new();
     let mut groups = BTreeMap::<TargetGroup, Load>::new();
@@ -252,7 +250,7 @@ fn windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window
             continue;
         };
 
-        // Each window contains the shorter ones, so only the additional slices are added.
+        // Windows are nested, so only add the slices that the previous one didn't cover.
         for slice in within.clone().skip(summed) {
             for (target, load) in &slice.groups {
                 let sum = groups.entry(target.clone()).or_default();
@@ -279,7 +277,9 @@ fn windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window
     windows
 }
 
-/// The calls to each instance. This is most of the work, so it is done only if a group has enough
+/// Sums traffic per instance.
+///
+/// This is the expensive part of building a window, so it's skipped unless some group has enough
 /// faults for an alarm.
 fn instances<'a>(
     slices: impl Iterator<Item = &'a Slice>,
@@ -351,7 +351,7 @@ impl Switch {
         })
     }
 
-    /// Adds the calls of a period that has ended at `end`, if they are among the first ones.
+    /// Adds a period ending at `end` to the post-switch sample, unless the sample is complete.
     fn add(&mut self, end: Timestamp, load: &ServiceLoad) {
         if let Some(around) = &mut self.around
             && (end <= self.at.saturating_add(AFTER_SWITCH)
@@ -366,8 +366,7 @@ impl Switch {
 // === impl BeforeSwitch ===
 
 impl BeforeSwitch {
-    /// Sums up the calls of the replaced releases before a switch. If the new release `is_accepted`
-    /// with its differences, its own calls are summed up instead.
+    /// Sums the pre-switch traffic to the old releases, or to the new release if `is_accepted`.
     fn new(slices: &VecDeque<Slice>, switch: &RouteChange, is_accepted: bool) -> Option<Self> {
         let new = switch.after.weights.only()?;
         let compared = switch
@@ -423,7 +422,8 @@ impl Slice {
         }
     }
 
-    /// Whether a release with weight had no call, although chance does not explain that.
+    /// Returns whether a release with weight received no traffic, although statistically it should
+    /// have.
     fn is_missing_release(&self, service: &Service) -> bool {
         let requests = |(_, load): &(TargetGroup, Load)| Fault::Failure.rate(load).requests;
         let total = self

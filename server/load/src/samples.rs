@@ -1,4 +1,4 @@
-//! The samples of responses, which callers have compared with the usual ones of the control.
+//! Sampled responses, which callers check for the features that the control normally returns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,43 +7,43 @@ use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
 use trimtab_proto::v1::ResponseSamples;
 use trimtab_registry::name::InstanceId;
 
-/// The most lost traits of one sample.
+/// Maximum number of missing features per sample.
 const MISSING_FEATURES_MAX: usize = 8;
 
-/// With so many rows, a new one names no instance and no set. With twice as many, it is dropped.
+/// Row count at which new rows lose their instance and bucket set. At twice this count, new rows
+/// are dropped.
 const EXACT_ROWS_MAX: usize = 1_000;
 
-/// A row without new samples is removed after this time, which is far longer than an interval of a
-/// rollout.
+/// How long a row is kept after its last sample. This is much longer than an analysis interval.
 const ROW_LIFETIME: Duration = Duration::from_secs(60);
 
-/// The most samples that one row of a message counts. So no sum overflows.
+/// Maximum sample count per reported row, which keeps sums from overflowing.
 const RESPONSES_MAX: u64 = u32::MAX as u64;
 
-/// What some samples have in common.
+/// The attributes by which samples are grouped.
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct SampleKey {
-    /// The name of the samples' method.
+    /// The method that was called.
     pub method: String,
-    /// A success or a redirect.
+    /// The response status, which is always a success or redirect.
     pub status: Status,
-    /// The set of the calls' bucket, below [`BUCKET_SETS`]. `None` if the calls are not sticky.
+    /// The bucket set (less than [`BUCKET_SETS`]), or `None` if the requests weren't sticky.
     pub set: Option<u8>,
-    /// The instance that answered, if that is known.
+    /// The instance that responded, if known.
     pub instance: Option<InstanceId>,
-    /// Whether the fields of the responses were compared.
+    /// Whether the body's fields were checked.
     pub has_fields: bool,
-    /// Whether the bodies of the responses were compressed.
+    /// Whether the body was compressed.
     pub is_compressed: bool,
-    /// The usual traits that the responses lack, such as `header etag`.
+    /// Expected features that were missing, such as `header etag`.
     pub missing_features: Vec<String>,
 }
 
-/// The number of samples of each kind.
+/// Sample counts by key.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Samples(BTreeMap<SampleKey, u64>);
 
-/// The samples of one group at one replica.
+/// A replica's cumulative sample counts for one group.
 #[derive(Debug, Default)]
 pub struct SampleTotals(BTreeMap<SampleKey, RowTotal>);
 
@@ -56,7 +56,7 @@ struct RowTotal {
 // === impl Samples ===
 
 impl Samples {
-    /// Reads samples. Invalid ones are left out.
+    /// Decodes samples, skipping invalid ones.
     pub fn from_messages(messages: &[ResponseSamples]) -> Samples {
         let mut samples = Samples::default();
         for message in messages {
@@ -75,7 +75,10 @@ impl Samples {
         samples
     }
 
-    /// Adds samples, unless they have a name that is not safe to print, or are no success.
+    /// Adds `responses` samples under a key.
+    ///
+    /// The key is ignored if it has too many missing features, a name that's unsafe to print, or a
+    /// status other than a success or redirect.
     pub fn add(&mut self, sample_key: SampleKey, responses: u64) {
         if sample_key.missing_features.len() <= MISSING_FEATURES_MAX
             && method::is_valid(&sample_key.method)
@@ -93,15 +96,14 @@ impl Samples {
         }
     }
 
-    /// Adds all samples of another period.
+    /// Adds all samples from `other`.
     pub fn merge(&mut self, other: &Samples) {
         for (sample_key, responses) in other.rows() {
             self.add(sample_key.clone(), responses);
         }
     }
 
-    /// Subtracts the samples of an earlier total. A row with fewer samples than before has begun
-    /// again at 0, so it is kept as it is.
+    /// Subtracts an earlier total. A row whose count decreased was reset, and is left unchanged.
     pub fn subtract(&mut self, earlier: &Samples) {
         self.0.retain(|sample_key, responses| {
             let before = earlier.0.get(sample_key).copied().unwrap_or(0);
@@ -110,7 +112,7 @@ impl Samples {
         });
     }
 
-    /// Each kind of sample with its number, by method and status.
+    /// Returns each key and its count, ordered by method and status.
     pub fn rows(&self) -> impl ExactSizeIterator<Item = (&SampleKey, u64)> + Clone {
         self.0
             .iter()
@@ -121,7 +123,7 @@ impl Samples {
 // === impl SampleTotals ===
 
 impl SampleTotals {
-    /// Adds the samples of a report that has arrived now.
+    /// Adds the samples from a report received at `now`.
     pub fn add(&mut self, now: Duration, report: &Samples) {
         for (sample_key, responses) in report.rows() {
             let mut sample_key = sample_key.clone();
@@ -137,13 +139,13 @@ impl SampleTotals {
         }
     }
 
-    /// Removes the rows without recent samples.
+    /// Removes rows that have no recent samples.
     pub fn expire(&mut self, now: Duration) {
         self.0
             .retain(|_, total| now < total.last_sample_at + ROW_LIFETIME);
     }
 
-    /// Converts the totals into messages for another replica.
+    /// Encodes the totals for a poll response.
     pub fn to_messages(&self) -> Vec<ResponseSamples> {
         let messages = self.0.iter().map(|(sample_key, total)| ResponseSamples {
             method: sample_key.method.clone(),
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn random_names_take_bounded_memory_for_a_minute() {
+    fn rows_are_bounded_and_expire() {
         let mut totals = SampleTotals::default();
         for number in 0..100_000 {
             totals.add(
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn name_that_is_not_safe_to_print_is_left_out() {
+    fn unprintable_feature_names_are_dropped() {
         assert_eq!(samples_missing("field a").rows().len(), 1);
         assert_eq!(samples_missing("field \u{1b}[2J").rows().len(), 0);
     }

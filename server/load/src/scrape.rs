@@ -1,4 +1,8 @@
-//! The metrics in the Prometheus metrics of an instance, and their growth between two scrapes.
+//! Extracts request counts and resource usage from an instance's Prometheus metrics.
+//!
+//! [`parser`] reduces a response to a [`Scrape`], keeping the series listed in [`names`] and the
+//! plan's counters, and dropping health checks. [`Scrape::since`] then computes the increase
+//! between two scrapes and detects counter resets.
 
 pub mod error;
 pub mod names;
@@ -13,36 +17,35 @@ use trimtab_proto::requests::method::OTHER;
 use self::names::{Metric, RequestSeries};
 use crate::table::{Row, Sums, Table};
 
-/// The most instances of a release that are scraped.
+/// Maximum number of instances scraped per release.
 pub const INSTANCES_MAX: usize = 20;
 
-/// Some exporters compute the start of their process anew for each scrape. So a start time that
-/// differs by at most this much is no restart.
+/// Largest change in process start time that isn't treated as a restart. Some exporters recompute
+/// the start time on every scrape.
 const START_JITTER_SECONDS: f64 = 2.0;
 
-/// A sum of floats depends a little on their order. So a counter that is lower by at most this
-/// fraction has not fallen.
+/// Largest relative decrease that isn't treated as a counter reset. Floating-point sums vary
+/// slightly with the order of their terms.
 const ROUNDING_TOLERANCE: f64 = 1e-9;
 
-/// The sums of one scrape, or their growth since an earlier one.
+/// Aggregated values from one scrape, or the increase between two scrapes.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape {
-    /// The series that has most of the `requests`. `None` if the instance has no known series of
-    /// calls.
+    /// The series that supplied most of `requests`, or `None` if no request metric was recognized.
     pub served: Option<&'static RequestSeries>,
-    /// The calls that the instance has served, by route, without probes.
+    /// Requests served per route, excluding probes.
     pub requests: Table,
-    /// The other metrics of the instance.
+    /// All other recognized metrics.
     pub metrics: BTreeMap<Metric, f64>,
-    /// Whether some routes count as "other", because there were too many.
+    /// Whether the route limit was reached and further routes were counted as "other".
     has_overflow: bool,
-    /// Whether some latencies are sums over all statuses.
+    /// Whether some latency series lack a status label.
     has_mixed_latency: bool,
-    /// The number of lines that each sum lacks, because their value was NaN or otherwise bad.
+    /// Number of lines omitted from each sum because their value was invalid, such as NaN.
     invalid_values: BTreeMap<SumKey, u32>,
 }
 
-/// The sums that one line belongs to.
+/// Identifies the sum that a line contributes to.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum SumKey {
     Route(String),
@@ -50,7 +53,7 @@ enum SumKey {
 }
 
 impl Scrape {
-    /// Whether another process gave the earlier scrape.
+    /// Returns whether the process has restarted since the `earlier` scrape.
     pub fn has_restarted(&self, earlier: &Scrape) -> bool {
         let [current, previous] =
             [self, earlier].map(|scrape| scrape.metrics.get(&Metric::StartTime));
@@ -59,7 +62,9 @@ impl Scrape {
             .is_some_and(|(current, previous)| (current - previous).abs() > START_JITTER_SECONDS)
     }
 
-    /// The growth of the counters. An absent series is 0. `None` if a counter has fallen.
+    /// Returns the counter increases since `earlier`, or `None` after a restart or counter reset.
+    ///
+    /// A missing series counts as 0.
     pub fn since(&self, earlier: &Scrape) -> Option<Scrape> {
         if self.has_restarted(earlier) {
             return None;
@@ -73,13 +78,14 @@ impl Scrape {
         })
     }
 
-    /// Whether a sum has as many bad values as in the earlier scrape. A sum seems to fall when a
-    /// value becomes bad, and to jump when that is valid again.
+    /// Returns whether both scrapes omitted the same number of invalid values from a sum.
+    ///
+    /// If they didn't, the sum would show a spurious drop or jump.
     fn is_comparable(&self, earlier: &Scrape, key: &SumKey) -> bool {
         self.invalid_values.get(key) == earlier.invalid_values.get(key)
     }
 
-    /// The growth of the counters other than the served calls. `None` if one has fallen.
+    /// Returns the increase in each counter in `metrics`, or `None` if one was reset.
     fn metrics_since(&self, earlier: &Scrape) -> Option<BTreeMap<Metric, f64>> {
         let counts = |metric: Metric| {
             metric.is_counter() && self.is_comparable(earlier, &SumKey::Metric(metric))
@@ -97,8 +103,8 @@ impl Scrape {
                 .filter(|current| **current >= previous * (1.0 - ROUNDING_TOLERANCE))
             {
                 Some(current) => *current = (*current - previous).max(0.0),
-                // The plan may name a gauge as a counter, and a gauge can fall. Only that metric is
-                // dropped, so that it does not spoil the others.
+                // A `--counter` may really be a gauge, which can decrease. Drop that metric instead
+                // of the whole scrape.
                 None if matches!(metric, Metric::Named(_)) => drop(metrics.remove(metric)),
                 None => return None,
             }
@@ -106,7 +112,7 @@ impl Scrape {
         Some(metrics)
     }
 
-    /// The growth of the served calls. `None` if a row has fallen.
+    /// Returns the increase in served requests, or `None` if a counter was reset.
     fn requests_since(&self, earlier: &Scrape) -> Option<Table> {
         let mut requests = self.requests_known_to(earlier);
         let mut old = earlier.requests_known_to(self);
@@ -130,12 +136,12 @@ impl Scrape {
         if self.has_mixed_latency {
             requests = with_route_mean_latency(&requests);
         }
-        // A latency means nothing without its count.
+        // A latency sum is meaningless without a request count.
         requests.retain(|_, row| row.sums.requests > 0);
         Some(requests)
     }
 
-    /// Joins the calls of two protocols.
+    /// Combines an instance's HTTP and gRPC requests.
     fn join(mut self, other: Scrape) -> Scrape {
         if other.requests.requests() > self.requests.requests() {
             self.served = other.served;
@@ -146,7 +152,8 @@ impl Scrape {
         self
     }
 
-    /// Counts a route as "other" if the other scrape may have done so.
+    /// Returns the request table, merging into "other" any route that overflowed in the other
+    /// scrape.
     fn requests_known_to(&self, other: &Scrape) -> Table {
         self.requests.renamed(|route| {
             if other.has_overflow && other.requests.rows_for(route).is_empty() {
@@ -158,7 +165,7 @@ impl Scrape {
     }
 }
 
-/// Gives each status of a route the mean latency of all its calls.
+/// Assigns each route's overall mean latency to every one of its statuses.
 fn with_route_mean_latency(requests: &Table) -> Table {
     let mut spread = requests.clone();
     spread.retain(|route, row| {

@@ -1,4 +1,4 @@
-//! The calls to a service in a period, by group, instance and identity.
+//! A service's traffic during a period, broken down by group, instance and caller identity.
 
 use std::collections::BTreeMap;
 
@@ -13,37 +13,36 @@ use crate::rate::{Fault, Rate};
 use crate::samples::Samples;
 use crate::table::Table;
 
-/// The load of some services within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
+/// Traffic to the polled services in the last [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
 #[derive(Clone, Debug, Default)]
 pub struct ClusterLoad {
     pub(crate) services: BTreeMap<String, ServiceLoad>,
-    /// Replicas that did not answer. The reports of their callers are missing.
+    /// Replicas that didn't respond, and whose callers' reports are therefore missing.
     pub unreachable: Vec<ReplicaId>,
-    /// The failed calls of all services, also of the ones that were not asked for.
+    /// Failed requests between all services, including those that weren't polled.
     pub failed_requests: FailedRequests,
 }
 
-/// The calls to one service.
+/// Traffic to one service.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceLoad {
-    /// All calls, also those that named their group.
+    /// Traffic per group. Includes `by_name`, except in a period between two polls.
     pub groups: BTreeMap<TargetGroup, Load>,
-    /// The calls that named their group or matched a rule.
+    /// Traffic routed by group name or by rule.
     pub by_name: BTreeMap<TargetGroup, Load>,
-    /// The calls of `groups` by method and status, as far as callers report that.
+    /// The traffic in `groups` by method and status, from callers that report this breakdown.
     pub tables: BTreeMap<TargetGroup, Table>,
-    /// The samples of the responses of each group. Only a period of a rollout has them.
+    /// Response samples per group. Only collected during rollouts.
     pub samples: BTreeMap<TargetGroup, Samples>,
-    /// The calls to single instances. Successful ones may be missing.
+    /// Traffic per instance. Some callers omit successful requests.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
-    /// The failures of the service in the minutes before the window.
+    /// The service's error rate in the minutes before the window.
     pub earlier: Rate,
-    /// The calls of the identities that reported faults. Empty without TLS.
+    /// Traffic from each caller identity that reported faults. Empty without TLS.
     pub identities: BTreeMap<String, BTreeMap<TargetGroup, Load>>,
-    /// The calls from each group of this service to other services. Only a period of a rollout has
-    /// them.
+    /// Outgoing requests by group and dependency. Only collected during rollouts.
     pub outgoing: BTreeMap<(GroupName, ServiceName), Requests>,
-    /// The calls that a rollout has scraped from the instances, because no caller reports them.
+    /// Traffic that a rollout scraped from instance metrics because callers don't report it.
     pub scraped: BTreeMap<TargetGroup, Load>,
 }
 
@@ -63,19 +62,19 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
 };
 
 impl ClusterLoad {
-    /// The load of a service. Empty if it had no calls.
+    /// Returns a service's load, which is empty if it had no traffic.
     pub fn for_service(&self, service: &ServiceName) -> &ServiceLoad {
         self.services.get(service.as_str()).unwrap_or(&NO_LOAD)
     }
 
-    /// The loads of all services that had calls.
+    /// Returns the load of every service that had traffic.
     pub fn services(&self) -> impl Iterator<Item = &ServiceLoad> {
         self.services.values()
     }
 }
 
 impl ServiceLoad {
-    /// Adds the calls of one row of a replica's totals. A row with an invalid name is ignored.
+    /// Adds one row of a replica's totals, ignoring rows with invalid names.
     pub(crate) fn add(
         &mut self,
         message: &LoadTotals,
@@ -126,8 +125,10 @@ impl ServiceLoad {
         *sum = sum.merge(load);
     }
 
-    /// The calls to show to operators. A rollout scrapes calls only while callers report few or
-    /// none, so the scraped ones are the better numbers if there are any.
+    /// Returns the per-group traffic to show operators.
+    ///
+    /// Scraped counts take precedence, because they only exist when callers report little or
+    /// nothing.
     pub fn display_load(&self) -> &BTreeMap<TargetGroup, Load> {
         if self.is_scraped() {
             &self.scraped
@@ -136,25 +137,24 @@ impl ServiceLoad {
         }
     }
 
-    /// Whether [`Self::display_load`] has the scraped calls.
+    /// Returns whether [`Self::display_load`] comes from instance metrics.
     pub fn is_scraped(&self) -> bool {
         self.scraped.values().any(|load| load.requests > 0)
     }
 
-    /// A count of those calls to a group that followed the weights.
+    /// Applies `count` to the part of a group's traffic that was routed by weight.
     pub fn by_weight(&self, target: &TargetGroup, count: impl Fn(&Load) -> u64) -> u64 {
         let [all, by_name] =
             [&self.groups, &self.by_name].map(|loads| loads.get(target).map_or(0, &count));
         all.saturating_sub(by_name)
     }
 
-    /// Runs `check` on the calls of each identity, and returns the findings of the identity that
-    /// has most faults among those with findings. If no identity has findings, runs `check` on the
-    /// calls of all callers. Adds a sentence to the `details` of each finding that says who
-    /// reported it.
+    /// Runs `check` on each caller identity's traffic, and notes the reporter in each finding's
+    /// `details`.
     ///
-    /// Reports may be false. So the reports of one identity do not change a finding that names
-    /// another identity.
+    /// If several identities produce findings, the one with the most faults wins. If none does,
+    /// `check` runs on the combined traffic. Checking identities separately keeps one caller's
+    /// false reports from altering a finding attributed to another.
     pub fn findings<T>(
         &self,
         fault: Fault,
@@ -185,12 +185,11 @@ impl ServiceLoad {
                     fault.noun()
                 ),
             ),
-            // No identity has reported a fault, as is always so without TLS. Then there is no
-            // reporter to name.
+            // There is no reporter to name. This is always the case without TLS.
             None if total == 0 => return check(&self.groups),
             None => (
                 check(&self.groups),
-                "Only the reports of several identities together show this".to_owned(),
+                "Based on the combined reports of several caller identities".to_owned(),
             ),
         };
 

@@ -1,25 +1,24 @@
-//! The failures and the mean latency of a whole service in a period.
+//! Service-wide error rate and mean latency over a period.
 
 use std::iter::Sum;
 use std::time::Duration;
 
 use crate::rate::Rate;
 
-/// The values by which a service is compared with itself at another time.
+/// The statistics used to compare a service with its own past.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Summary {
-    /// The length of the period, if it is known.
+    /// Length of the period, or 0 if unknown.
     pub seconds: f64,
-    /// The calls, and the failed ones.
+    /// Request and error counts.
     pub failures: Rate,
-    /// The calls with a client error or a redirect.
+    /// Number of client errors and redirects.
     pub client_faults: u64,
     timed_requests: f64,
     latency_seconds: f64,
 }
 
 impl Summary {
-    /// Creates the summary of some calls.
     pub(crate) fn new(
         failures: Rate,
         client_faults: u64,
@@ -35,12 +34,11 @@ impl Summary {
         }
     }
 
-    /// The mean latency, in seconds. `None` if callers report no latency.
+    /// Returns the mean latency in seconds, or `None` if callers don't report latency.
     pub fn mean_latency(&self) -> Option<f64> {
         (self.timed_requests > 0.0).then(|| self.latency_seconds / self.timed_requests)
     }
 
-    /// The sum of both.
     pub(crate) fn merge(self, other: Summary) -> Summary {
         Summary {
             seconds: self.seconds + other.seconds,
@@ -58,7 +56,7 @@ impl Sum for Summary {
     }
 }
 
-/// The middle value, or the higher one of two. `None` without any.
+/// Returns the median (the upper one for an even count), or `None` if `values` is empty.
 pub fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

@@ -1,4 +1,7 @@
-//! The table of calls to one release: by method, status and set of buckets.
+//! A release's traffic, broken down by method, status and bucket set.
+//!
+//! A *bucket set* groups sticky requests by the last digit of their bucket. Since each sticky user
+//! falls into a single set, a problem confined to one set may be caused by one user.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,41 +11,41 @@ use std::sync::Arc;
 use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
 use trimtab_proto::v1::{MethodRequests, MethodStatus, RequestCount};
 
-/// The name of a method.
+/// A method name, such as `GET /items/*`.
 pub type Method = Arc<str>;
 
-/// The rows of each method. A method has one row for each status and set.
+/// Request statistics per method, with one row for each status and bucket set.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Table(BTreeMap<Method, Vec<Row>>);
 
-/// The calls of one method that ended alike.
+/// Requests that share a method, status and bucket set.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Row {
-    /// The status with which the calls ended.
+    /// The status that the requests completed with.
     pub status: Status,
-    /// The set of the calls' bucket, below [`BUCKET_SETS`]. `None` if the calls are not sticky.
+    /// The bucket set (less than [`BUCKET_SETS`]), or `None` if the requests weren't sticky.
     pub set: Option<u8>,
-    /// The number, the latency and the size of the calls.
+    /// Request count, total latency and total response size.
     pub sums: Sums,
 }
 
-/// Sums over some calls. They wrap around, so that the difference of two totals is exact.
+/// Request totals. They wrap on overflow, so the difference between two totals stays exact.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Sums {
-    /// The number of calls.
+    /// Number of requests.
     pub requests: u64,
-    /// The time until their response headers.
+    /// Total time until the response headers arrived.
     pub micros: u64,
-    /// The time from their response headers to the end of their responses.
+    /// Total time from the response headers to the end of the body.
     pub body_micros: u64,
-    /// The size of their response bodies.
+    /// Total response body size.
     pub bytes: u64,
 }
 
 // === impl Table ===
 
 impl Table {
-    /// Reads a table. An invalid name counts as "other", and an invalid set as none.
+    /// Decodes a table, mapping invalid method names to "other" and invalid bucket sets to `None`.
     pub fn from_messages(methods: &[MethodRequests]) -> Table {
         let mut table = Table::default();
         for MethodRequests { method, counts } in methods {
@@ -64,7 +67,7 @@ impl Table {
         table
     }
 
-    /// Converts the table into messages for another replica.
+    /// Encodes the table for a poll response.
     pub fn to_messages(&self) -> Vec<MethodRequests> {
         let count = |row: &Row| RequestCount {
             status: row.status.number(),
@@ -81,7 +84,7 @@ impl Table {
         methods.collect()
     }
 
-    /// Adds calls. An invalid name counts as "other".
+    /// Adds a row under `method`, or under "other" if the name is invalid.
     pub fn add(&mut self, method: &str, row: Row) {
         match self.0.get_mut(method) {
             Some(rows) => add_row(rows, row),
@@ -90,7 +93,7 @@ impl Table {
         }
     }
 
-    /// Adds all calls of another table.
+    /// Adds every row from `other`.
     pub fn merge(&mut self, other: &Table) {
         for (method, rows) in other.methods() {
             let known = self.0.entry(Arc::clone(method)).or_default();
@@ -100,8 +103,9 @@ impl Table {
         }
     }
 
-    /// Subtracts the calls of an earlier table, and drops the rows that have not grown. A row whose
-    /// sums have fallen has begun again at 0, so it is kept as it is.
+    /// Subtracts an earlier table and drops rows that didn't change.
+    ///
+    /// A row whose totals decreased was reset, so nothing is subtracted from it.
     pub fn subtract(&mut self, earlier: &Table) {
         self.retain(|method, row| {
             if let Some(old) = earlier
@@ -111,7 +115,7 @@ impl Table {
             {
                 let delta = row.sums.combine(old.sums, u64::wrapping_sub);
                 let differences = [delta.requests, delta.micros, delta.body_micros, delta.bytes];
-                // Sums wrap around, so a difference in the upper half of the range is a fall.
+                // Totals wrap, so a difference in the upper half of the range indicates a decrease.
                 if differences.iter().all(|sum| *sum < u64::MAX / 2) {
                     row.sums = delta;
                 }
@@ -120,7 +124,7 @@ impl Table {
         });
     }
 
-    /// The same calls under other names.
+    /// Returns a copy with each method mapped through `name`, merging any that collide.
     pub fn renamed<'a>(&'a self, name: impl Fn(&'a str) -> &'a str) -> Table {
         let mut renamed = Table::default();
         for (method, rows) in self.methods() {
@@ -131,12 +135,12 @@ impl Table {
         renamed
     }
 
-    /// The number of all calls.
+    /// Returns the total request count.
     pub fn requests(&self) -> u64 {
         self.rows().sum::<Sums>().requests
     }
 
-    /// Keeps only some rows. `keep` may change their sums.
+    /// Retains the rows for which `keep` returns `true`. `keep` may also modify them.
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &mut Row) -> bool) {
         self.0.retain(|method, rows| {
             rows.retain_mut(|row| keep(method, row));
@@ -144,22 +148,22 @@ impl Table {
         });
     }
 
-    /// The methods with their rows, by name.
+    /// Returns each method and its rows, in name order.
     pub fn methods(&self) -> impl ExactSizeIterator<Item = (&Method, &[Row])> {
         self.0.iter().map(|(method, rows)| (method, &rows[..]))
     }
 
-    /// The rows of one method.
+    /// Returns the rows for `method`.
     pub fn rows_for(&self, method: &str) -> &[Row] {
         self.0.get(method).map_or(&[], |rows| rows)
     }
 
-    /// The rows of all methods.
+    /// Returns all rows.
     pub fn rows(&self) -> impl Iterator<Item = &Row> {
         self.0.values().flatten()
     }
 
-    /// Whether one set of sticky users has over nine tenths of the calls with some statuses.
+    /// Returns whether one bucket set accounts for over 90% of the requests with a selected status.
     pub fn is_dominated_by_one_set(&self, is_selected: impl Fn(Status) -> bool) -> bool {
         let rows = || self.rows().filter(|row| is_selected(row.status));
         let all = rows().sum::<Sums>().requests;
@@ -169,7 +173,9 @@ impl Table {
         })
     }
 
-    /// The calls with some outcomes by method and status: failures first, then the most frequent.
+    /// Returns counts by method and status for the selected outcomes.
+    ///
+    /// Failures come first, followed by other outcomes, each in descending order of frequency.
     pub fn statuses(&self, is_selected: impl Fn(Outcome) -> bool) -> Vec<MethodStatus> {
         let mut all = Vec::new();
         for (method, rows) in self.methods() {
@@ -206,7 +212,7 @@ fn add_row(rows: &mut Vec<Row>, row: Row) {
 // === impl Row ===
 
 impl Row {
-    /// Whether these calls have succeeded.
+    /// Returns whether the row's status is a success.
     pub fn is_success(&self) -> bool {
         self.status.outcome() == Outcome::Success
     }
@@ -219,7 +225,7 @@ impl Row {
 // === impl Sums ===
 
 impl Sums {
-    /// The sum of both.
+    /// Returns the wrapping sum of `self` and `other`.
     pub fn merge(self, other: Sums) -> Sums {
         self.combine(other, u64::wrapping_add)
     }

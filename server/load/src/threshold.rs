@@ -1,14 +1,14 @@
-//! The one comparison of a release with another one. Rollouts, alarms and guards all use it.
+//! The threshold type that rollouts, alarms and guards use to compare releases.
 
-/// How far a value may be from the value that it is compared with.
+/// How far a value may deviate from a reference value.
 ///
-/// The ratio suits large values. The margin suits small ones: twice a failure rate of 0.001 % is
-/// no harm. A value is beyond the threshold only if it exceeds both.
+/// A value must exceed both the ratio and the margin to cross the threshold. The margin matters for
+/// small values: doubling an error rate of 0.001% is harmless.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Threshold {
-    /// The factor, at least 1.
+    /// Allowed ratio, at least 1.
     pub ratio: f64,
-    /// The difference, in the unit of the value. It is at least 0.
+    /// Allowed absolute difference, in the value's unit. Never negative.
     pub margin: f64,
 }
 
@@ -18,17 +18,17 @@ impl Threshold {
         Threshold { ratio, margin }
     }
 
-    /// The highest value that passes, for a value that must not rise.
+    /// Returns the upper limit relative to `control`.
     pub fn above(self, control: f64) -> f64 {
         (control * self.ratio).max(control + self.margin)
     }
 
-    /// The lowest value that passes, for a value that must not fall.
+    /// Returns the lower limit relative to `control`.
     pub fn below(self, control: f64) -> f64 {
         (control / self.ratio).min(control - self.margin)
     }
 
-    /// The threshold that passes each value that one of the two passes.
+    /// Returns a threshold that is at least as lenient as both `self` and `other`.
     #[must_use]
     pub fn at_least(self, other: Threshold) -> Threshold {
         Threshold::new(self.ratio.max(other.ratio), self.margin.max(other.margin))

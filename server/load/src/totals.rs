@@ -1,5 +1,6 @@
-//! Totals of calls since the replica started. The calls of a period are the difference of two
-//! totals.
+//! Cumulative request counters since the replica started.
+//!
+//! The traffic in a period is the difference between the totals at its start and end.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -14,15 +15,13 @@ use crate::methods::Methods;
 use crate::samples::SampleTotals;
 use crate::table::{Sums, Table};
 
-/// The most calls that one report adds. Totals wrap around, so a larger number could cancel the
-/// calls of other reports.
+/// Maximum request count per report. Totals wrap, so a huge count could cancel out other reports.
 const REQUESTS_PER_REPORT_MAX: u64 = u32::MAX as u64;
 
-/// The most calls that one row adds to a period. The limit keeps sums over hours from overflowing.
+/// Maximum request count per row and period, which keeps sums over hours from overflowing.
 const REQUESTS_PER_PERIOD_MAX: u64 = 1 << 40;
 
-/// The most that one report adds to a row of the table, for the same reason as
-/// [`REQUESTS_PER_REPORT_MAX`].
+/// Per-report limits for a table row, for the same reason as [`REQUESTS_PER_REPORT_MAX`].
 const SUMS_PER_REPORT_MAX: Sums = Sums {
     requests: REQUESTS_PER_REPORT_MAX,
     micros: 1 << 46,
@@ -30,40 +29,40 @@ const SUMS_PER_REPORT_MAX: Sums = Sums {
     bytes: 1 << 46,
 };
 
-/// Once a table has this many rows, a new row keeps only the class of its status. That limits how
-/// far the table can grow.
+/// Row count above which new rows only record their status class, to bound the table's size.
 const EXACT_ROWS_MAX: usize = 1_000;
 
-/// Time between two marks. The earlier calls of a series are those since the older mark.
+/// Interval between marks. A series' earlier error rate is measured from the older of its two
+/// marks.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Minimum time between two checkpoints. A window lacks at most the reports of this time.
+/// Minimum interval between checkpoints, and therefore the resolution of the recent window.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The totals of one group, instance or identity.
+/// Cumulative counters for one group, instance or identity.
 #[derive(Debug, Default)]
 pub struct Series {
     totals: RequestTotals,
-    /// The calls by method. Only the series of a group has them.
+    /// Per-method totals. Only kept for groups.
     table: Table,
-    /// The samples of responses. Only the series of a group has them, during a rollout.
+    /// Response samples. Only kept for groups during a rollout.
     pub samples: SampleTotals,
-    /// The recent reports, the oldest first.
+    /// Recent reports, oldest first.
     checkpoints: VecDeque<Checkpoint>,
-    /// The totals at two earlier times, the older first.
+    /// Two earlier snapshots of the totals, oldest first.
     marks: [Mark; 2],
     last_request: Option<Duration>,
     last_fault: Option<Duration>,
 }
 
-/// The reports of one [`CHECKPOINT_INTERVAL`].
+/// The reports received during one [`CHECKPOINT_INTERVAL`].
 #[derive(Debug)]
 struct Checkpoint {
-    /// The time of the first of these reports.
+    /// When the first report arrived.
     at: Duration,
-    /// The totals of the series before these reports.
+    /// The series' totals before the first report.
     before: RequestTotals,
-    /// The calls of these reports, by method.
+    /// The reported traffic, by method.
     table: Table,
 }
 
@@ -75,7 +74,7 @@ struct Mark {
 }
 
 impl Series {
-    /// Adds a report that has arrived now.
+    /// Adds a report received at `now`.
     pub fn add(&mut self, now: Duration, load: &Load) {
         let requested_at = load.last_request_age.map(|age| now.saturating_sub(age));
         self.last_request = self.last_request.max(requested_at);
@@ -108,7 +107,7 @@ impl Series {
         add(&mut self.totals, load);
     }
 
-    /// Adds the table of the report that [`Self::add`] got last.
+    /// Adds a report's per-method table. Call this after [`Self::add`] for the same report.
     pub fn add_table(&mut self, report: &Table, methods: &Methods) {
         let mut size: usize = self.table.methods().map(|(_, rows)| rows.len()).sum();
         for (method, rows) in report.methods() {
@@ -135,7 +134,7 @@ impl Series {
         }
     }
 
-    /// Forgets the methods that were replaced.
+    /// Drops the rows of methods that are no longer tracked.
     pub fn retain_methods(&mut self, methods: &Methods) {
         let recent = self
             .checkpoints
@@ -146,7 +145,7 @@ impl Series {
         }
     }
 
-    /// The table of a period.
+    /// Returns the encoded per-method table for `period`.
     pub fn table(&self, now: Duration, period: TablePeriod) -> Vec<MethodRequests> {
         match period {
             TablePeriod::Unspecified => Vec::new(),
@@ -163,7 +162,7 @@ impl Series {
         }
     }
 
-    /// The totals at the start of the last [`LOAD_WINDOW`].
+    /// Returns the totals as of the start of the last [`LOAD_WINDOW`].
     fn before_window(&self, now: Duration) -> &RequestTotals {
         let first = self
             .checkpoints
@@ -172,33 +171,33 @@ impl Series {
         first.map_or(&self.totals, |checkpoint| &checkpoint.before)
     }
 
-    /// Whether the series had a report in the last five minutes.
+    /// Returns whether a report arrived in the last five minutes.
     pub fn is_active(&self, now: Duration) -> bool {
         self.checkpoints
             .back()
             .is_some_and(|last| now.saturating_sub(last.at) < MARK_INTERVAL)
     }
 
-    /// Whether a call had no success in the last five minutes.
+    /// Returns whether an unsuccessful request was reported in the last five minutes.
     pub fn has_recent_fault(&self, now: Duration) -> bool {
         self.last_fault
             .is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
     }
 
-    /// The failed calls of the last [`LOAD_WINDOW`].
+    /// Returns the error count for the last [`LOAD_WINDOW`].
     pub fn recent_errors(&self, now: Duration) -> u64 {
         let before = self.before_window(now);
         self.totals.errors.wrapping_sub(before.errors)
     }
 
-    /// The calls of the last [`LOAD_WINDOW`].
+    /// Returns the request count for the last [`LOAD_WINDOW`].
     pub fn recent_requests(&self, now: Duration) -> u64 {
         self.totals
             .requests
             .wrapping_sub(self.before_window(now).requests)
     }
 
-    /// The message, without the names of what was called.
+    /// Encodes the totals, leaving the group, instance and identity fields empty.
     pub fn message(&self, now: Duration) -> LoadTotals {
         let before = self.before_window(now);
         let [older_mark, _] = self.marks;
@@ -268,16 +267,16 @@ fn add(totals: &mut RequestTotals, load: &Load) {
     }
 }
 
-/// The calls of a row since `earlier`, which are totals of the same run of its replica.
+/// Returns a row's traffic since `earlier`, which must come from the same replica process.
 ///
-/// A replica can drop a row, and begin it again at 0. Then, and without `earlier`, the result has
-/// the calls of the last [`LOAD_WINDOW`].
+/// Falls back to the last [`LOAD_WINDOW`] if `earlier` is `None`, or if the replica has since
+/// dropped and recreated the row.
 pub(crate) fn since(row: &LoadTotals, earlier: Option<&RequestTotals>) -> Load {
     let zero = RequestTotals::default();
     let later = row.totals.as_ref().unwrap_or(&zero);
 
-    // Totals wrap around, so they cannot be compared with `<`. A difference in the upper half of
-    // the range means that a counter has fallen, which happens when its row was begun again.
+    // Totals wrap, so `<` can't detect a reset. Treat a difference in the upper half of the range
+    // as a decrease instead.
     let counters = |totals: &RequestTotals| {
         [
             totals.requests,
@@ -341,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_grow_for_ever_and_their_memory_does_not() {
+    fn totals_accumulate_in_bounded_memory() {
         let mut series = Series::default();
         for tenth in 0..1_000 {
             series.add(Duration::from_millis(100 * tenth), &failed(1));
@@ -353,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn window_has_ten_reports_of_a_caller_at_any_time() {
+    fn window_always_covers_ten_reports_per_caller() {
         let mut series = Series::default();
         for tenth in 0..300 {
             let now = Duration::from_millis(100 * tenth);
@@ -365,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_calls_are_those_of_at_most_ten_minutes_before_the_window() {
+    fn earlier_requests_cover_at_most_ten_minutes() {
         let mut series = Series::default();
         for second in 0..3_600 {
             let now = Duration::from_secs(second);
@@ -379,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_report_neither_cancels_other_calls_nor_outlasts_the_window() {
+    fn huge_report_neither_cancels_other_reports_nor_outlasts_the_window() {
         let mut series = Series::default();
         series.add(Duration::ZERO, &failed(5));
         series.add(Duration::ZERO, &failed(u64::MAX - 4));

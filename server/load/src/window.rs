@@ -1,8 +1,8 @@
-//! A sliding window over the last intervals.
+//! A fixed-length sliding window.
 
 use std::collections::{VecDeque, vec_deque};
 
-/// The values of the last intervals.
+/// Holds one value for each of the most recent intervals.
 #[derive(Debug)]
 pub struct Window<T> {
     length: usize,
@@ -10,7 +10,7 @@ pub struct Window<T> {
 }
 
 impl<T> Window<T> {
-    /// Creates a window of so many intervals.
+    /// Creates an empty window that holds up to `length` intervals.
     pub fn new(length: u32) -> Self {
         Self {
             length: length as usize,
@@ -18,7 +18,7 @@ impl<T> Window<T> {
         }
     }
 
-    /// Adds an interval. Returns the one that leaves the window.
+    /// Appends a value. If the window was full, evicts and returns the oldest one.
     pub fn push(&mut self, value: T) -> Option<T> {
         self.values.push_back(value);
         if self.values.len() > self.length {
@@ -28,27 +28,27 @@ impl<T> Window<T> {
         }
     }
 
-    /// The values, oldest first.
+    /// Iterates over the values, oldest first.
     pub fn iter(&self) -> vec_deque::Iter<'_, T> {
         self.values.iter()
     }
 
-    /// The values of at most `count` intervals, newest first.
+    /// Iterates over the last `count` values, newest first.
     pub fn last(&self, count: u32) -> impl ExactSizeIterator<Item = &T> + Clone {
         self.values.iter().rev().take(count as usize)
     }
 
-    /// The newest value, to join an interval with it.
+    /// Returns a mutable reference to the newest value.
     pub fn newest_mut(&mut self) -> Option<&mut T> {
         self.values.back_mut()
     }
 
-    /// Whether it has all its intervals.
+    /// Returns whether the window is at capacity.
     pub fn is_full(&self) -> bool {
         self.values.len() == self.length
     }
 
-    /// Removes all intervals.
+    /// Removes all values.
     pub fn clear(&mut self) {
         self.values.clear();
     }

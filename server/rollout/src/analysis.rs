@@ -1,4 +1,9 @@
-//! Compares all signals for one service of a rollout.
+//! Canary analysis for one service in a rollout.
+//!
+//! Each interval's load is split into canary and control, supplemented with instance metrics and
+//! stripped of cold-start errors. Every signal then assesses it, producing a verdict for operators
+//! and findings for the decision table. Evidence is checkpointed, but sliding windows aren't, so a
+//! new leader has to refill them.
 
 mod cold_start;
 mod compression;
@@ -38,10 +43,10 @@ use crate::signals::{
 };
 use crate::step::{self, MINUTE, Phase, Step, interval_seconds};
 
-/// The time in which callers connect to a canary that has become ready, and report their calls.
+/// Time allowed for callers to connect to a newly ready canary and start reporting.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(6);
 
-/// An instance has had time to fill its caches after so many calls.
+/// Requests per instance after which caches are assumed to be warm.
 const WARMUP_REQUESTS: u64 = 300;
 
 #[derive(Debug)]
@@ -52,42 +57,39 @@ pub(crate) struct Analysis {
     pub(crate) metrics: Metrics,
     pub(crate) windows: Windows,
     compression: Compression,
-    /// The calls that were in flight in the last interval.
+    /// Mean number of in-flight requests in the last interval.
     in_flight: Option<Sides<f64>>,
-    /// The calls of the last interval, if only the instances have counted them.
+    /// The last interval's traffic, if it came from instance metrics.
     pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
-    /// The name of the group that gets calls which bypass the weights, and a text with their
-    /// numbers.
+    /// The group receiving traffic that bypasses the weights, and a message describing it.
     bypass: Option<(String, String)>,
-    /// The number of intervals in a row in which the canary could take no calls.
+    /// Consecutive intervals in which the canary couldn't accept traffic.
     gone_intervals: u32,
-    /// The wall clock at the last interval in which the canary had no ready instance.
+    /// When the canary was last seen with no ready instances.
     unready_at: Option<Timestamp>,
-    /// What the signals found in the last interval. `None` before this leader has judged an
-    /// interval of the step.
+    /// The last interval's findings, or `None` until this leader has analyzed one in this step.
     pub(crate) findings: Option<Findings>,
-    /// The strongest evidence that the canary is worse in a count.
+    /// The largest e-value among the count signals.
     pub(crate) evidence: f64,
-    /// Whether the last interval has changed something that a new leader must not lose.
+    /// Whether the last interval changed state that must survive a leader change.
     pub(crate) needs_checkpoint: bool,
     pub(crate) verdict: CanaryAnalysis,
-    /// The verdict with which the bake has ended.
+    /// The verdict at the end of the bake.
     pub(crate) bake: Option<CanaryAnalysis>,
 }
 
-/// A signal, with the state of its comparison for one service.
+/// A signal's per-service state.
 #[derive(Debug)]
 struct SignalState {
     signal: &'static Signal,
     is_ignored: bool,
-    /// What the signal found in the last interval that this leader analyzed.
+    /// Findings from the last interval that this leader analyzed.
     findings: Option<Vec<Finding>>,
-    /// The comparison of both releases. `None` for the signal that [`Health`] answers.
+    /// `None` for the `service` signal, which [`Health`] evaluates.
     comparison: Option<Box<dyn Comparison>>,
 }
 
-/// The state that all signals share. It is stored in the checkpoint, so that a new leader can
-/// continue.
+/// Checkpointed state shared by all signals.
 #[derive(Clone, PartialEq, Message)]
 struct SharedState {
     #[prost(message, required, tag = "1")]
@@ -98,16 +100,16 @@ struct SharedState {
     canary_starts: ColdStarts,
     #[prost(message, required, tag = "4")]
     control_starts: ColdStarts,
-    /// The calls to the canary in all steps.
+    /// Requests to the canary across all steps.
     #[prost(uint64, tag = "5")]
     canary_requests: u64,
-    /// The calls that the canary had open at the first step, or after the last step back. `None`
-    /// until the first calls at a lower share are known.
+    /// The canary's in-flight request count at the first step or after the last step back, or
+    /// `None` until it has been measured.
     #[prost(double, optional, tag = "6")]
     preexisting_streams: Option<f64>,
 }
 
-/// What a new leader must not lose, besides the evidence.
+/// State that triggers an immediate checkpoint when it changes.
 #[derive(PartialEq)]
 struct DurableState {
     is_bypassed: bool,
@@ -115,7 +117,7 @@ struct DurableState {
     cold_start_failures: u64,
 }
 
-/// The state of a rollout at the end of an interval.
+/// A rollout's state at the end of an interval.
 pub(crate) struct Snapshot<'a> {
     pub(crate) registry: &'a Registry,
     pub(crate) rollout: &'a Rollout,
@@ -126,8 +128,9 @@ pub(crate) struct Snapshot<'a> {
 }
 
 impl Analysis {
-    /// Continues from a checkpoint, which may be empty. The windows of the last minutes start
-    /// empty. `before` has the minutes before the rollout, the newest first.
+    /// Resumes from a checkpoint, which may be empty. Sliding windows always start empty.
+    ///
+    /// `before` summarizes each minute before the rollout, newest first.
     pub(crate) fn new(plan: &Plan, checkpoint: ServiceCheckpoint, before: &[Summary]) -> Self {
         let signals = signals_for(plan).map(|signal| {
             let settings = signal.settings(plan);
@@ -142,7 +145,7 @@ impl Analysis {
 
         let mut shared = SharedState::decode(&checkpoint.shared[..]).unwrap_or_default();
         let health = shared.health.take();
-        // Without a verdict the rollout is new, and any shared state is inherited.
+        // No verdict means a new rollout, so any shared state was inherited from a previous bake.
         if checkpoint.analysis.is_none() {
             shared.preexisting_streams = None;
             shared.clock = Clock::new(before, interval_seconds(plan));
@@ -206,9 +209,8 @@ impl Analysis {
         self.health.start_step(is_step_back);
         self.metrics.start_step();
         if step.phase >= Phase::Bake {
-            // The windows of the queries begin anew with each step from the bake on. Earlier steps
-            // can be shorter than a window and only look for a query that fails, so their windows
-            // continue.
+            // From the bake onward, each step restarts the query windows. Earlier steps let them
+            // run on, since they may be shorter than a window and only check that the queries work.
             self.windows = Windows::default();
         }
 
@@ -216,14 +218,13 @@ impl Analysis {
         self.shared.clock.seen = 0;
         self.findings = None;
 
-        // Streams stay open after a step back, so the canary's open calls are measured anew, as old
-        // streams. But if its open calls were found worse, they may be calls that hang, and must
-        // not be excused as streams.
+        // Streams stay open after a step back, so remeasure how many to discount. Skip this if the
+        // `in-flight` signal failed, since hung requests would then be discounted too.
         if is_step_back && !has_verdict(&self.verdict, IN_FLIGHT, SignalVerdict::Fail) {
             self.shared.preexisting_streams = None;
         }
         if step.phase == Phase::FullTraffic {
-            // The control is idle from now on, so a step back is a new start for it.
+            // The control goes idle now, so it will be cold again if the rollout steps back.
             self.shared.control_starts = ColdStarts::default();
         }
 
@@ -237,7 +238,7 @@ impl Analysis {
         self.health.has_baseline()
     }
 
-    /// Makes the step's time start over, but keeps its evidence.
+    /// Restarts the step's timer, keeping the accumulated evidence.
     pub(crate) fn restart_clock(&mut self) {
         self.shared.clock.counted = 0;
         self.health.restart_clock();
@@ -247,7 +248,7 @@ impl Analysis {
         &self.shared.clock
     }
 
-    /// Adds an interval, and compares all signals.
+    /// Records an interval and evaluates every signal.
     pub(crate) fn add(&mut self, snapshot: &Snapshot<'_>, canary: &Canary, load: &ServiceLoad) {
         let service = snapshot.registry.service(&canary.service);
         let instances: Sides<Vec<&Instance>> = groups(canary).map(|groups| {
@@ -299,7 +300,7 @@ impl Analysis {
         self.findings = Some(findings);
     }
 
-    /// Sets by how many the calls in flight have risen since the last interval.
+    /// Computes each release's change in in-flight requests since the previous interval.
     fn count_opened(&mut self, interval: &mut Interval, plan: &Plan) {
         let open = interval.sides.as_ref().map(|sample| {
             sample
@@ -313,8 +314,10 @@ impl Analysis {
         }
     }
 
-    /// The finding that the canary can take no calls, and that no person has drained it. While the
-    /// control has no ready instance either, the cause is probably not the release.
+    /// Reports a canary that is being torn down, or has been unable to accept traffic for a minute.
+    ///
+    /// Unready instances are excused if an operator drained one, or if the control is unready too,
+    /// which suggests an external cause.
     fn check_canary_gone(
         &mut self,
         snapshot: &Snapshot<'_>,
@@ -328,8 +331,7 @@ impl Analysis {
             && !instances.iter().any(|instance| instance.force_drained);
         let service = snapshot.registry.service(&canary.service);
         self.gone_intervals = match service.and_then(|service| service.group(&canary.group)) {
-            // A group that is being torn down does not come back, so there is no reason to wait a
-            // minute.
+            // A retiring group won't recover, so skip the one-minute wait.
             Some(group) if group.retiring => u32::MAX,
             _ if is_down || instances.is_empty() => self.gone_intervals.saturating_add(1),
             _ => 0,
@@ -349,7 +351,8 @@ impl Analysis {
         ))
     }
 
-    /// Counts the time and the calls of an interval, and removes the failures of starts from it.
+    /// Updates the clock and request counts, strips cold-start errors from `interval`, and builds
+    /// the context for the signals.
     fn count<'a>(
         &mut self,
         snapshot: &Snapshot<'a>,
@@ -368,16 +371,16 @@ impl Analysis {
         let mut added = shared.clock.record(interval.requests());
         let sides = &mut interval.sides;
         if is_connecting {
-            // Calls that found the canary unreachable while callers were connecting went to another
-            // release, so they are no failures. If the canary has had no call for that reason, the
-            // interval is no evidence, and adds no time to the step.
+            // While callers are connecting, requests that can't reach the canary go to another
+            // release and aren't errors. If that left the canary with no traffic, the interval
+            // doesn't count toward the step's duration.
             let unreachable = std::mem::take(&mut sides.canary.load.unreachable);
             let has_missed_requests = unreachable > 0 || ready.canary.is_empty();
             if has_missed_requests && sides.canary.load.requests == 0 {
                 added = 0;
             }
         }
-        // If the plan does not require calls, each interval counts, with or without them.
+        // Idle intervals count too if the plan doesn't require traffic.
         if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == TRAFFIC) {
             added = 1;
         }
@@ -403,8 +406,8 @@ impl Analysis {
             .control_starts
             .remove_failures(&mut sides.control, &ready.control);
 
-        // The canary is warm when it has had enough calls for each instance. If no call is reported
-        // and the plan allows that, the condition is dropped, and only the time decides.
+        // Warm-up is measured in requests per instance. If there is no traffic and the plan allows
+        // that, rely on elapsed time alone.
         let is_warm = shared.canary_requests >= WARMUP_REQUESTS * ready.canary.len() as u64
             || shared.canary_requests == 0 && plan.if_no_data == IfNoData::Continue;
         shared.clock.advance(added, snapshot.elapsed, is_warm);
@@ -429,7 +432,8 @@ impl Analysis {
         }
     }
 
-    /// Whether callers may not have connected yet: after the first step, a restart or an undrain.
+    /// Returns whether callers may still be connecting after the first step, a restart or an
+    /// undrain.
     fn is_connecting(
         &mut self,
         snapshot: &Snapshot<'_>,
@@ -456,8 +460,8 @@ impl Analysis {
         starts.any(|at| now.abs_diff(at) < within)
     }
 
-    /// Gives the interval to each signal that applies in this step. Returns their answers, the most
-    /// urgent one first.
+    /// Evaluates the signals that apply to this step, and returns their assessments, most severe
+    /// first.
     fn assess_signals(
         &mut self,
         context: &Context<'_>,
@@ -482,21 +486,20 @@ impl Analysis {
             results.push((signal.name, assessment));
         }
 
-        // All classifications up to `Skipped` get the same key, so those signals keep their
-        // order.
+        // Passing and skipped signals share a sort key so that they stay in table order.
         results.sort_by_key(|(_, assessment)| {
             Reverse(assessment.classification.max(Classification::Skipped))
         });
         results
     }
 
-    /// Records the answers of all signals in the verdict and in the `findings`.
+    /// Evaluates the signals and records the results in the verdict and in `findings`.
     fn compare(&mut self, context: &Context<'_>, interval: &Interval, findings: &mut Findings) {
         let results = self.assess_signals(context, interval);
         let formatter = MessageFormatter::new(&context.rollout.plan, context.canary);
         let service = || context.canary.service.clone();
 
-        // If instances have crashed, failed calls are probably only a symptom of that.
+        // Report crashes first, since any errors are probably a symptom of them.
         let crashes = results
             .iter()
             .find(|(name, restarts)| {
@@ -542,8 +545,8 @@ impl Analysis {
             });
         }
 
-        // The check of the control must know whether the canary fails calls: a slow control is
-        // still better than a canary that returns errors.
+        // A slow control is still better than a canary that returns errors, so `worse_control`
+        // needs to know whether the canary is failing.
         let is_canary_failing = findings.find(Classification::WorseCount).is_some();
         let problem =
             self.health
@@ -567,8 +570,9 @@ impl Analysis {
 }
 
 impl SignalState {
-    /// Adds an interval to the comparison, and adjusts its answer to the plan and the phase.
-    /// `earlier` is the signal's result after the previous interval of the same step.
+    /// Evaluates the signal for an interval, then adjusts the result for the plan and phase.
+    ///
+    /// `earlier` is the signal's result from the previous interval of this step.
     fn assess(
         &mut self,
         context: &Context<'_>,
@@ -598,8 +602,8 @@ impl SignalState {
             && is_count
             && context.step.phase <= Phase::Bake
         {
-            // This count was already proven worse, and the step still runs, so no rollback was
-            // possible. The proof stays valid, even if the faults have ended.
+            // The signal already failed in this step, but the rollback was blocked. Keep the
+            // failing verdict even if the errors have since stopped.
             assessment.classification = Classification::WorseCount;
             let stored = || vec![Finding::Stored(earlier.message.clone())];
             assessment.findings = self.findings.take().unwrap_or_else(stored);
@@ -614,7 +618,8 @@ impl SignalState {
                 Classification::WorseMean | Classification::SustainedWorseMean
             )
         {
-            // Above the bake the releases have different loads, which may explain a worse mean.
+            // After the bake, the canary carries more load than the control, which may explain the
+            // difference.
             assessment.classification = Classification::WorseUnderLoad;
         }
 

@@ -1,5 +1,8 @@
-//! Judges one rollout: passes its intervals to the analysis of each service, keeps the times that
-//! the table of moves needs, and turns the table's decision into a move of the registry.
+//! Drives canary analysis for one rollout.
+//!
+//! The analyzer feeds each interval to the per-service analyses, maintains the timers that the
+//! decision table in `moves.rs` depends on, and converts the table's decision into a move for the
+//! registry.
 
 use std::time::Duration;
 
@@ -29,28 +32,29 @@ use crate::sides::Sides;
 use crate::signals::EVIDENCE_THRESHOLD;
 use crate::step::{self, LONG_WINDOW, MINUTE, Phase, Step, TREND, WAIT_MAX};
 
-/// How long a rollout can step back after it has shipped.
+/// How long after shipping a rollout can still step back.
 const STEP_BACK_SECONDS: u32 = 3_600;
 
-/// A step that waits for more calls is not held until its service has had `COLLECTION_REQUESTS_MAX` calls,
-/// or the step has lasted `COLLECTION_BAKES_MAX` times as long as the bake.
+/// A step that needs more data isn't held until the service has received this many requests, or the
+/// step has run for `COLLECTION_BAKES_MAX` times the bake duration.
 const COLLECTION_REQUESTS_MAX: u64 = 4_000;
 const COLLECTION_BAKES_MAX: u32 = 12;
 
-/// The leader's analysis of one rollout. It only proposes moves: it follows the steps that the
-/// registry has made.
+/// The leader's analysis of one rollout.
+///
+/// The analyzer only proposes moves. It changes step once the registry has applied one.
 #[derive(Debug)]
 pub struct Analyzer {
-    /// The analysis of each service, in the order of the rollout's canaries.
+    /// Per-service analyses, in the same order as the rollout's canaries.
     services: Vec<Analysis>,
-    /// The checkpoint, without its fields `services` and `intervals`.
+    /// Checkpointed state. Its `services` and `intervals` fields are filled in by `checkpoint`.
     state: RolloutCheckpoint,
-    /// Whether polling callers still use an older route. Calls are judged meanwhile, but the time
-    /// of a step does not begin.
+    /// Whether polling callers still use an older route. Traffic is analyzed in the meantime, but
+    /// the step's timer doesn't start.
     pub(crate) awaits_callers: bool,
-    /// The dependency that likely causes the failures of a service, now or a short time ago.
+    /// A dependency that is, or recently was, the likely cause of a service's errors.
     dependency: Option<SuspectedDependency>,
-    /// Whether a dependency has made the service worse, and the service is not yet healthy again.
+    /// Whether a service has yet to recover from a dependency's outage.
     is_in_outage: bool,
     reason: Reason,
 }
@@ -58,12 +62,12 @@ pub struct Analyzer {
 #[derive(Debug)]
 struct SuspectedDependency {
     dependency: Dependency,
-    /// The intervals since the dependency was last found to be the likely cause.
+    /// Intervals since the dependency was last identified as the likely cause.
     age: u32,
 }
 
 impl Analyzer {
-    /// Continues from the checkpoint of a rollout. `history` has the calls before its start.
+    /// Resumes analysis from the rollout's checkpoint, using `history` for the baseline.
     pub fn new(rollout: &Rollout, history: &History) -> Self {
         let mut state = stored_checkpoint(rollout);
         let mut stored = std::mem::take(&mut state.services).into_iter();
@@ -85,8 +89,7 @@ impl Analyzer {
         analyzer
     }
 
-    /// Begins the current step of the rollout, unless that step has already begun. Returns whether
-    /// a new step has begun.
+    /// Catches up with the rollout's current step, and returns whether the step changed.
     pub fn sync_step(&mut self, rollout: &Rollout) -> bool {
         let Some(index) = rollout.position() else {
             return false;
@@ -118,8 +121,9 @@ impl Analyzer {
         true
     }
 
-    /// Adds one interval: the calls to each service, in the order of the canaries. `now` is the
-    /// wall clock.
+    /// Analyzes an interval ending at `now`.
+    ///
+    /// `loads` holds each service's traffic, in the same order as the rollout's canaries.
     pub fn add(
         &mut self,
         registry: &Registry,
@@ -150,16 +154,17 @@ impl Analyzer {
             .iter()
             .map(|service| service.evidence)
             .fold(0.0, f64::max);
-        // Evidence grows by factors, so its way to the threshold is shown on a logarithmic scale.
+        // Evidence grows multiplicatively, so show progress toward the threshold on a log scale.
         self.state.evidence_percent =
             (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
 
         self.update_timers(rollout);
     }
 
-    /// Sets the dependency that likely causes the failures of a service now. Call it once for each
-    /// interval. A service stays worse than its baseline for some time after its failures have
-    /// ended, so a dependency that has recovered is remembered for that time.
+    /// Records which dependency, if any, is the likely cause of errors. Call once per interval.
+    ///
+    /// A dependency is remembered for `TREND` intervals after it recovers, because its errors
+    /// remain in the service's windows for a while.
     pub(crate) fn set_dependency(&mut self, found: Option<Dependency>) {
         let mut earlier = self.dependency.take();
         if let Some(earlier) = &mut earlier {
@@ -168,22 +173,22 @@ impl Analyzer {
         let earlier = earlier.filter(|earlier| earlier.age <= TREND);
         let found = found.map(|dependency| SuspectedDependency { dependency, age: 0 });
 
-        // A dependency with a recent change is preferred. In a tie, `max_by_key` returns the last
-        // item, which is the newer finding.
+        // Prefer a dependency that changed recently. On a tie, `max_by_key` returns the last item,
+        // which is the newer one.
         self.dependency = earlier
             .into_iter()
             .chain(found)
             .max_by_key(|suspect| suspect.dependency.change.is_some());
     }
 
-    /// The calls of the last interval that only the instances have counted.
+    /// Takes the last interval's traffic for services whose counts came from instance metrics.
     pub(crate) fn take_scraped(&mut self) -> impl Iterator<Item = (ServiceName, GroupName, Load)> {
         self.services
             .iter_mut()
             .flat_map(|service| std::mem::take(&mut service.scraped))
     }
 
-    /// The instances to scrape. Call it once for each interval.
+    /// Returns the instances to scrape. Call once per interval.
     pub fn scrape_targets(&mut self, registry: &Registry, rollout: &Rollout) -> Vec<ScrapeTarget> {
         let mut targets = Vec::new();
         if self.state.step.is_none() {
@@ -199,7 +204,7 @@ impl Analyzer {
         targets
     }
 
-    /// Adds the result of a scrape to the current interval. `at` is from a monotonic clock.
+    /// Adds a scrape result to the current interval. `at` is a monotonic time.
     pub fn add_scrape(
         &mut self,
         target: &ScrapeTarget,
@@ -211,7 +216,7 @@ impl Analyzer {
         }
     }
 
-    /// The queries whose window has ended. After the bake there are none.
+    /// Returns the queries whose window has elapsed. Queries stop running after the bake.
     pub fn due_queries(
         &mut self,
         rollout: &Rollout,
@@ -244,8 +249,9 @@ impl Analyzer {
         targets
     }
 
-    /// Adds the values of the canary and its control to the current interval. `None` means that
-    /// the query has returned nothing.
+    /// Adds a query's canary and control values to the current interval.
+    ///
+    /// A value is `None` if the query returned no data for that release.
     pub fn add_query_result(
         &mut self,
         target: &QueryTarget,
@@ -256,14 +262,14 @@ impl Analyzer {
         }
     }
 
-    /// Decides on the next move. Call it once for each interval.
+    /// Decides the rollout's next move. Call once per interval.
     pub fn decide(&mut self, registry: &Registry, rollout: &Rollout) -> (Move, Finding) {
         let (next_move, reason) = self.next_move(registry, rollout);
         self.reason = reason;
         (next_move, self.reason.render(rollout))
     }
 
-    /// The reason for the move that [`Self::decide`] last returned.
+    /// Returns the reason for the last move returned by [`Self::decide`].
     pub fn reason(&self) -> &Reason {
         &self.reason
     }
@@ -275,8 +281,8 @@ impl Analyzer {
             return stay;
         }
 
-        // A service has no findings until this leader has judged an interval of the step. Until
-        // then the leader does not know whether the control is worse, so any move could do harm.
+        // Until this leader has analyzed an interval of the step, it can't tell whether the control
+        // is worse, so no move is safe.
         let has_findings = self
             .services
             .iter()
@@ -293,8 +299,8 @@ impl Analyzer {
             return (Move::Finalize, reason);
         }
 
-        // Otherwise a bake that couldn't step back would pass in the first healthy minute after
-        // spending its whole duration beyond the thresholds.
+        // Restart the timer of a degraded bake that can't step back. Without this, it could exceed
+        // the thresholds for its whole duration and then pass after one healthy minute.
         let is_service_worse = self
             .classifications()
             .any(|found| found == Classification::ServiceWorse);
@@ -302,9 +308,8 @@ impl Analyzer {
             self.services.iter_mut().for_each(Analysis::restart_clock);
         }
 
-        // People learn why a rollout is held from its change to the state `Held`. A rollout that is
-        // already paused or held makes no such change when its canary begins to fail. So it sends a
-        // warning instead, and only once.
+        // Operators are normally notified by the transition to `Held`. If the canary starts failing
+        // while the rollout is already paused or held, there is no transition, so warn them once.
         if action == Action::Hold
             && self.has_worse_canary()
             && !std::mem::replace(&mut self.state.has_warned_of_canary, true)
@@ -313,8 +318,7 @@ impl Analyzer {
             return (Move::Warn, reason);
         }
 
-        // Only the time after the planned end of the step counts as waiting, and so leads to a
-        // hold.
+        // Only time beyond the step's planned duration counts toward a hold.
         let is_collecting = reason.cause == Cause::Analysis && self.is_collecting_requests(rollout);
         let is_overdue = self.is_overdue(rollout) && !is_collecting;
         if is_waiting && is_overdue && rollout.state != State::Paused {
@@ -324,8 +328,8 @@ impl Analyzer {
         self.choose_move(rollout, (action, reason), worse_control)
     }
 
-    /// Turns the decision of the table into a move of the registry, and records what later
-    /// decisions must know about it.
+    /// Converts the decision table's action into a move, saving any state that later decisions
+    /// need.
     fn choose_move(
         &mut self,
         rollout: &Rollout,
@@ -337,7 +341,7 @@ impl Analyzer {
         let state = &mut self.state;
 
         match action {
-            // The order of the arms matters: a paused rollout makes no move but a rollback.
+            // Arm order matters: rolling back is the only move that a paused rollout can make.
             Action::RollBack => (Move::RollBack, reason),
             _ if is_paused => stay,
             Action::StepBack => {
@@ -369,8 +373,8 @@ impl Analyzer {
                 (Move::Warn, worse_control.unwrap_or_else(earlier))
             }
             Action::Hold => (Move::Hold, reason),
-            // A hold ends only when the windows are full. A new leader begins with empty windows,
-            // in which nothing looks wrong even if the cause of the hold has not ended.
+            // Only release a hold once the windows are full. A new leader's empty windows look
+            // healthy even if the problem persists.
             Action::Run if rollout.state == State::Held && self.has_full_windows(rollout) => {
                 self.state.waited_intervals = 0;
                 (Move::Continue, Reason::default())
@@ -379,7 +383,7 @@ impl Analyzer {
         }
     }
 
-    /// The state from which another leader can continue.
+    /// Returns a checkpoint from which another leader can resume.
     pub fn checkpoint(&self) -> RolloutCheckpoint {
         RolloutCheckpoint {
             intervals: self.counted_intervals(),
@@ -388,12 +392,12 @@ impl Analyzer {
         }
     }
 
-    /// Whether the last interval has changed something that a new leader must not lose.
+    /// Returns whether the last interval changed state that must survive a leader change.
     pub(crate) fn needs_checkpoint(&self) -> bool {
         self.services.iter().any(|service| service.needs_checkpoint)
     }
 
-    /// Whether the controls of a rollout that is done should be torn down now.
+    /// Returns whether it's time to tear down a completed rollout's controls.
     pub(crate) fn is_teardown_due(&self, rollout: &Rollout) -> bool {
         let seconds = rollout.plan.teardown_after_seconds.unwrap_or_default();
         rollout.awaits_teardown
@@ -410,7 +414,7 @@ impl Analyzer {
             .any(|classification| classification >= Classification::WorseUnderLoad)
     }
 
-    /// The latest answers of all signals of all services.
+    /// Returns the latest classification of every signal, across all services.
     fn classifications(&self) -> impl Iterator<Item = Classification> {
         self.services
             .iter()
@@ -419,7 +423,7 @@ impl Analyzer {
             .map(|(classification, _)| *classification)
     }
 
-    /// Counts for how long the states have lasted that the table of moves waits for.
+    /// Updates the timers that the decision table uses to tell how long a condition has lasted.
     fn update_timers(&mut self, rollout: &Rollout) {
         let any_signal_is = |wanted: &[Classification]| {
             self.classifications()
@@ -443,8 +447,8 @@ impl Analyzer {
         let waits_for_dependency =
             self.dependency.is_some() && any_signal_is(&[Classification::ServiceWorse]);
 
-        // A query can be worse although no caller reports calls. If the plan holds the rollout
-        // without data, such intervals do not count towards a rollback.
+        // A query can show a regression even when callers report no traffic. With
+        // `--if-no-data hold`, those intervals don't count toward a rollback.
         let is_missing_traffic = is_idle && rollout.plan.if_no_data == IfNoData::Hold;
         let state = &mut self.state;
         if is_worse {
@@ -466,24 +470,25 @@ impl Analyzer {
         }
 
         state.dependency_intervals += u32::from(waits_for_dependency);
-        // After a long healthy time, earlier trouble no longer counts against the rollout. A bake
-        // starts over after each step back, so it would never end if it forgot them.
+        // Forget earlier incidents after a long healthy stretch. Bakes are exempt because they
+        // restart after every step back, and could otherwise loop forever.
         if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back && !rollout.is_bake() {
             state.steps_back = 0;
             state.dependency_intervals = 0;
         }
 
-        // The calls of an outage cannot prove that the canary is good. So the step begins again
-        // afterwards, as it does after a step back.
+        // Traffic during an outage can't show that the canary is healthy, so restart the step once
+        // the service recovers.
         self.is_in_outage |= waits_for_dependency;
         if is_healthy && std::mem::take(&mut self.is_in_outage) && rollout.is_live() {
-            // Without a step, `sync_step` takes the current step for a new one.
+            // Clearing the step makes `sync_step` treat the current one as new.
             state.step = None;
             self.sync_step(rollout);
         }
     }
 
-    /// Returns the decision of the table of moves, and the finding that a control is worse.
+    /// Returns the decision table's action, along with the reason if a control is the worse
+    /// release.
     fn evaluate_table(
         &self,
         registry: &Registry,
@@ -525,9 +530,10 @@ impl Analyzer {
         (moves::decide(&inputs), inputs.worse_control())
     }
 
-    /// Returns a finding if the analysis of a rollout that is no longer live ends now. If the time
-    /// of the analysis ends while the rollout `waits_for` something, that is the finding, and an
-    /// operator must decide about the controls. Otherwise the finding is empty.
+    /// Returns `Some` if it's time to stop monitoring a rollout that is no longer live.
+    ///
+    /// The reason is normally empty. If monitoring expires with a problem outstanding, the reason
+    /// is `waits_for`, and an operator must decide what to do with the controls.
     fn end_of_analysis(
         &self,
         registry: &Registry,
@@ -555,13 +561,14 @@ impl Analyzer {
         }
     }
 
-    /// Whether the planned time of the step has elapsed.
+    /// Returns whether the step's planned duration has elapsed.
     fn is_overdue(&self, rollout: &Rollout) -> bool {
         self.state.elapsed_intervals >= self.step(rollout).map_or(0, |step| step.intervals)
     }
 
-    /// Whether a quiet service gets its usual calls, and has had too few of them for a verdict. A
-    /// hold would only ask a person to wait too.
+    /// Returns whether a low-traffic service just needs more time to collect enough requests.
+    ///
+    /// Holding such a rollout is pointless, since the operator could only wait as well.
     fn is_collecting_requests(&self, rollout: &Rollout) -> bool {
         let limit =
             COLLECTION_BAKES_MAX * step::intervals_for(&rollout.plan, rollout.plan.bake_seconds);
@@ -573,8 +580,8 @@ impl Analyzer {
         self.state.elapsed_intervals < limit && self.services.iter().any(is_collecting)
     }
 
-    /// Whether the time of the step runs. It begins when all polling callers use the step's
-    /// weights, and does not stop again.
+    /// Returns whether the step's timer has started, which happens once all polling callers have
+    /// picked up the new weights.
     fn has_started(&self) -> bool {
         self.state.elapsed_intervals > 0 || !self.awaits_callers
     }
@@ -591,7 +598,7 @@ impl Analyzer {
             .unwrap_or(0)
     }
 
-    /// Whether this leader has seen the last minutes of the step, or all of a shorter step.
+    /// Returns whether this leader has observed a full `LONG_WINDOW`, or the whole step if shorter.
     fn has_full_windows(&self, rollout: &Rollout) -> bool {
         let window = self
             .step(rollout)
@@ -601,7 +608,7 @@ impl Analyzer {
             .all(|service| service.clock().seen >= window)
     }
 
-    /// The move after a step that has passed: a planned pause, or the next step.
+    /// Returns the move that follows a passed step: either a planned pause or the next step.
     fn pass(&mut self, rollout: &Rollout) -> (Move, Reason) {
         let Some(step) = self.step(rollout) else {
             return (Move::Advance, Reason::default());
@@ -612,7 +619,7 @@ impl Analyzer {
             }
         }
 
-        // After a step back, the steps that have had their pause do not pause again.
+        // Don't pause again on steps that are being repeated after a step back.
         let plan = &rollout.plan;
         let is_new = step.index == self.state.highest_step;
         if is_new && plan.pause_for_checks && rollout.resumed_from == Cause::None {
@@ -642,7 +649,7 @@ impl Analyzer {
     }
 }
 
-/// Asks the registry why an action is not possible now.
+/// Returns the reason the registry would reject `action`, if any.
 fn find_blocker(registry: &Registry, rollout: &Rollout, action: Action) -> Option<Reason> {
     let rejection = match action {
         Action::Advance => return registry.check_next_step(rollout).err().map(Reason::from),

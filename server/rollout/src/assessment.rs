@@ -1,4 +1,4 @@
-//! What a signal gets to know about a rollout, and what it answers.
+//! The input and output types shared by all signals.
 
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit, SignalVerdict};
@@ -13,88 +13,88 @@ use crate::metrics::release::ReleaseMetrics;
 use crate::sides::Sides;
 use crate::step::{MINUTE, Step};
 
-/// The state of one service at the end of an interval.
+/// One service's rollout state at the end of an interval.
 pub(crate) struct Context<'a> {
     pub(crate) rollout: &'a Rollout,
     pub(crate) canary: &'a Canary,
     pub(crate) step: Step,
-    /// The registered instances of each release.
+    /// Each release's registered instances.
     pub(crate) instances: Sides<Vec<&'a Instance>>,
-    /// The registered instances that are ready.
+    /// The subset of `instances` that are ready.
     pub(crate) ready: Sides<Vec<&'a Instance>>,
     pub(crate) clock: Clock,
-    /// All intervals of this step, also the silent ones.
+    /// Intervals elapsed in this step, including idle ones.
     pub(crate) elapsed: u32,
-    /// The wall clock.
     pub(crate) now: Timestamp,
-    /// The calls of this step.
+    /// Requests to each release in this step.
     pub(crate) requests: Sides<u64>,
     pub(crate) origin: Origin,
-    /// What the instances count themselves.
+    /// Metrics scraped from each release's instances.
     pub(crate) metrics: Sides<ReleaseMetrics>,
-    /// The failures of the canary that were left out as those of cold starts.
+    /// Canary errors that were excluded as cold-start errors.
     pub(crate) cold_start_failures: u64,
-    /// The calls to the canary since its last failure of a cold start.
+    /// Requests to the canary since its last cold-start error.
     pub(crate) requests_since_cold_start_failure: u64,
-    /// Whether the whole service can be compared with its time before the rollout.
+    /// Whether the service has a pre-rollout baseline to compare against.
     pub(crate) has_baseline: bool,
-    /// Whether callers may not have connected to the canary yet.
+    /// Whether callers may still be connecting to the canary.
     pub(crate) is_connecting: bool,
-    /// The calls that the canary had open at the first step, or after the last step back.
+    /// The canary's in-flight request count at the first step or after the last step back.
     pub(crate) preexisting_streams: f64,
 }
 
-/// What a signal has found, with its reasons.
+/// A signal's result, with the findings that support it.
 #[derive(Debug, Default)]
 pub(crate) struct Assessment {
     pub(crate) classification: Classification,
     pub(crate) findings: Vec<Finding>,
     pub(crate) metrics: Vec<Metric>,
-    /// An e-value: the evidence that the canary is worse in a count.
+    /// For count signals, the e-value for the canary being worse.
     pub(crate) evidence: f64,
-    /// Whether the state has changed in a way that a new leader must not lose.
+    /// Whether the signal's state should be checkpointed immediately.
     pub(crate) needs_checkpoint: bool,
-    /// The part of the canary's calls that got a wrong response without an error.
+    /// Fraction of the canary's requests that appeared to succeed but lacked a response feature.
     pub(crate) bad_response_rate: f64,
     pub(crate) control_loss: Option<ControlFeatureLoss>,
 }
 
-/// The responses of the control have lost a trait, so they may be errors with the status 200.
+/// A feature missing from the control's responses, which may be errors returned with status 200.
 #[derive(Clone, Debug)]
 pub(crate) struct ControlFeatureLoss {
-    /// The part of the control's calls that get such a response.
+    /// Fraction of the control's requests that are affected.
     pub(crate) fraction: f64,
     pub(crate) finding: Control,
 }
 
-/// The answer of a signal, in the detail that the table of moves needs. The variants are ordered by
-/// urgency, the most urgent one last.
+/// A signal's result as the decision table sees it, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Classification {
     #[default]
     Pass,
     Skipped,
-    /// The step waits for more calls, unless the plan continues without data.
+    /// The step must wait for more traffic, unless the plan has `--if-no-data continue`.
     TooFewRequests,
-    /// The whole service was beyond a threshold of its baseline a short time ago.
+    /// The service as a whole briefly exceeded a baseline threshold.
     ServiceUnstable,
     Inconclusive,
-    /// More calls at this share would not settle the question.
+    /// The canary may have a problem that more traffic at this share wouldn't confirm or rule out.
     Suspected,
     ServiceWorse,
-    /// The canary is worse above the bake, where each of its instances has more load than one of
-    /// the control. That load may be the only cause.
+    /// The canary is worse after the bake, possibly just because its instances carry more load than
+    /// the control's.
     WorseUnderLoad,
-    /// The canary is worse in a mean, but it may still be warming up.
+    /// An average such as latency has regressed, but the canary may still be warming up.
     WorseMean,
-    /// The canary is worse in a mean although it is warm, and that does not improve.
+    /// An average has regressed and isn't improving, even though the canary has warmed up.
     SustainedWorseMean,
     WorseCount,
 }
 
 impl Context<'_> {
-    /// Whether this is the first minute after a step back. A call counts when it ends, so the
-    /// timeouts of the higher share still arrive, and the releases cannot be compared yet.
+    /// Returns whether the rollout stepped back less than a minute ago.
+    ///
+    /// Requests are counted on completion, so timeouts from the higher share are still arriving and
+    /// would skew a comparison.
     pub(crate) fn is_after_step_back(&self) -> bool {
         self.rollout.stepped_back_from.is_some() && self.elapsed < MINUTE
     }
@@ -129,7 +129,7 @@ impl Classification {
     }
 }
 
-/// Creates a metric that must not rise above its threshold.
+/// Creates a metric whose threshold is an upper limit.
 pub(crate) fn metric(
     name: &str,
     unit: MetricUnit,
@@ -146,7 +146,7 @@ pub(crate) fn metric(
     }
 }
 
-/// The same threshold with a margin of at least one percentage point.
+/// Widens the threshold's margin to at least one percentage point.
 pub(crate) fn with_one_point_margin(threshold: Threshold) -> Threshold {
     threshold.at_least(Threshold::new(1.0, 0.01))
 }

@@ -1,4 +1,4 @@
-//! Reads checkpoints, and converts the findings in them.
+//! Helpers for reading rollout checkpoints and encoding their findings.
 
 use prost::Message as _;
 use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutFinding, ServiceCheckpoint};
@@ -7,7 +7,7 @@ use trimtab_registry::rollout::{Cause, Finding, Rollout};
 
 use crate::signals::SERVICE;
 
-/// Converts a cause for a message.
+/// Converts a cause to its protobuf representation.
 pub fn cause_to_wire(cause: Cause) -> RolloutCause {
     match cause {
         Cause::None => RolloutCause::None,
@@ -25,16 +25,18 @@ pub fn cause_to_wire(cause: Cause) -> RolloutCause {
     }
 }
 
-/// The checkpoint of the leader's last move. Before the first move, it contains only what a bake
-/// has inherited. If it can't be decoded it's empty, and the step's analysis starts over.
+/// Returns the checkpoint stored with the rollout's last move.
+///
+/// Before the first move, it only contains state inherited from a previous bake. A checkpoint that
+/// can't be decoded is treated as empty, which restarts the step's analysis.
 pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
     let stored = RolloutCheckpoint::decode(rollout.checkpoint.clone()).unwrap_or_default();
     if stored.rollout_id == rollout.id.0 {
         return stored;
     }
 
-    // A bake inherits what the deploy has learned about the service and the old release. It
-    // collects its own evidence, because its thresholds may differ.
+    // A bake inherits what earlier bakes learned about the service and the old release, but not
+    // their evidence, since its thresholds may differ.
     let services = stored
         .services
         .into_iter()
@@ -51,24 +53,25 @@ pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
     }
 }
 
-/// Whether a checkpoint is about the current step of its rollout. A rollout can leave a step and
-/// return to it between two checkpoints, so the index of the step is not enough.
+/// Returns whether the checkpoint belongs to the rollout's current step.
+///
+/// Start times are compared too, because a rollout can leave a step and return between checkpoints.
 pub fn is_for_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) -> bool {
     checkpoint.step == rollout.position()
         && checkpoint.step_started_at_ms == rollout.step_started_at.as_millis()
 }
 
-/// Whether a rollout would notice that a whole service gets worse. That needs a baseline.
+/// Returns whether the rollout can detect service-wide degradation, which requires a baseline.
 pub fn monitors_service(checkpoint: &RolloutCheckpoint) -> bool {
-    // The verdict of a step is empty until its first interval has ended, and would then look as if
-    // the service were judged. So the verdict of the bake is checked too.
+    // Check the bake's verdict too. A step's verdict is empty until its first interval completes,
+    // so it wouldn't show that the `service` signal is being skipped.
     checkpoint.services.iter().any(|service| {
         let mut verdicts = service.analysis.iter().chain(&service.bake);
         verdicts.all(|verdict| service_skip_reason(verdict).is_none())
     })
 }
 
-/// The reason why a verdict could not judge the whole service.
+/// Returns why the `service` signal was skipped, if it was.
 pub(crate) fn service_skip_reason(verdict: &CanaryAnalysis) -> Option<&str> {
     verdict
         .signals

@@ -1,53 +1,54 @@
-//! The time of a step. It passes only while callers report calls: silence is no evidence.
+//! The step timer. It only advances while there is traffic, since idle time provides no evidence.
 
 use prost::Message;
 use trimtab_load::summary::{Summary, median};
 
 use crate::step::{LONG_WINDOW, MINUTE};
 
-/// An interval is silent if it has less than this part of the usual calls.
+/// Fraction of normal traffic below which an interval counts as idle.
 const TRAFFIC_FRACTION_MIN: f64 = 0.25;
 
-/// A gap without calls may be chance if fewer calls than this are expected in it.
+/// Number of expected requests at which a gap in traffic is no longer considered random.
 const MISSING_REQUESTS_MIN: f64 = 10.0;
 
-/// The clock of one service.
+/// One service's step timer.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Clock {
-    /// The intervals of this step that count.
+    /// Intervals counted toward this step's duration.
     #[prost(uint32, tag = "1")]
     pub(crate) counted: u32,
-    /// The silent intervals since the last one that counted.
+    /// Consecutive idle intervals.
     #[prost(uint32, tag = "2")]
     pub(crate) idle_intervals: u32,
-    /// The calls in those silent intervals.
+    /// Requests received during those idle intervals.
     #[prost(uint64, tag = "3")]
     pub(crate) idle_requests: u64,
-    /// The mean calls of an interval. Silence lowers it slowly, because traffic can fall for good.
+    /// Moving average of requests per interval. It includes idle intervals, so it slowly adapts to
+    /// a permanent drop in traffic.
     #[prost(double, tag = "4")]
     pub(crate) mean_requests: f64,
-    /// The number of intervals that `mean_requests` is the mean of.
+    /// Number of intervals averaged in `mean_requests`.
     #[prost(uint32, tag = "5")]
     weight: u32,
-    /// The value of `mean_requests` at the last interval that counted.
+    /// `mean_requests` as of the last non-idle interval.
     #[prost(double, tag = "6")]
     pub(crate) baseline_requests: f64,
-    /// How many intervals the last one has counted for.
+    /// How far the latest interval advanced the timer: 0 if idle, and more than 1 after a burst.
     #[prost(uint32, tag = "7")]
     pub(crate) added: u32,
-    /// The counted intervals of this step that this leader has seen. Only they are in its windows.
+    /// Counted intervals that this leader has observed in this step, and so has in its windows.
     #[prost(uint32, tag = "8")]
     pub(crate) seen: u32,
-    /// The counted intervals since the instances of the canary have been warm.
+    /// Counted intervals since the canary warmed up.
     #[prost(uint32, tag = "9")]
     pub(crate) warm: u32,
-    /// All intervals since the release has first shipped.
+    /// Intervals since the release first shipped, including idle ones.
     #[prost(uint32, tag = "10")]
     pub(crate) since_full_traffic: u32,
 }
 
 impl Clock {
-    /// Creates the clock of a service that had these minutes before its rollout.
+    /// Creates a timer, taking the normal traffic level from the minutes `before` the rollout.
     pub(crate) fn new(before: &[Summary], interval_seconds: u32) -> Self {
         let rates = before
             .iter()
@@ -62,14 +63,15 @@ impl Clock {
         }
     }
 
-    /// Whether calls are missing. A quiet service has gaps without a call all the time.
+    /// Returns whether traffic has stopped, as opposed to a normal gap at a low request rate.
     pub(crate) fn is_missing_traffic(&self) -> bool {
         let expected = self.baseline_requests * f64::from(self.idle_intervals);
         self.idle_intervals > 0 && (expected == 0.0 || expected >= MISSING_REQUESTS_MIN)
     }
 
-    /// Advances the clock by `added` intervals. No more intervals can count than have `elapsed` in
-    /// the step. The warm time begins again at 0 whenever the canary is not warm.
+    /// Advances the timer by `added` intervals, capped at `elapsed`.
+    ///
+    /// Resets `warm` unless the canary is warm.
     pub(crate) fn advance(&mut self, added: u32, elapsed: u32, is_warm: bool) {
         self.added = added;
         self.counted = self.counted.saturating_add(added).min(elapsed);
@@ -77,7 +79,7 @@ impl Clock {
         self.warm = self.warm.saturating_add(added) * u32::from(is_warm);
     }
 
-    /// Records the calls of an interval. Returns the number of intervals that they stand for.
+    /// Records an interval's request count, and returns how far to advance the timer.
     pub(crate) fn record(&mut self, requests: u64) -> u32 {
         self.weight = (self.weight + 1).min(60 * MINUTE);
         self.mean_requests += (requests as f64 - self.mean_requests) / f64::from(self.weight);
@@ -88,9 +90,9 @@ impl Clock {
             return 0;
         }
 
-        // Some services get their calls in bursts. A burst counts for as many intervals as its
-        // calls would usually take, but only for itself and the silent intervals of the minute
-        // before it. Otherwise the step of such a service would take many times its planned time.
+        // Credit a burst with as many intervals as its requests would normally take, making up for
+        // at most a minute of preceding idle time. Without this, steps on a bursty service would
+        // take many times longer than planned.
         let baseline = std::mem::replace(&mut self.baseline_requests, self.mean_requests);
         let covered = if baseline > 0.0 {
             (requests as f64 / baseline).round() as u32

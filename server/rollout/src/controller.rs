@@ -1,4 +1,7 @@
-//! Schedules the intervals of all rollouts, and turns the decisions of their judges into commands.
+//! Schedules analysis intervals for all rollouts and turns the resulting decisions into commands.
+//!
+//! Every command carries a checkpoint. One is proposed for each move, whenever important state
+//! changes, and at least once a minute, so a new leader loses little progress.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,59 +29,60 @@ use crate::queries::{Queries, QueryTarget};
 use crate::reason::Reason;
 use crate::step::{MINUTE, interval_seconds};
 
-/// The time between two calls of [`Controller::tick`]. It may be longer, but not shorter.
+/// Minimum time between calls to [`Controller::tick`].
 pub const TICK: Duration = Duration::from_secs(1);
 
-/// The rollouts as one leader sees them. A new term needs a new controller.
+/// Runs all rollouts on the leader. Create a new controller for each Raft term.
 ///
-/// In each tick, call [`Self::tick`], poll the replicas, and call [`Self::analyze`].
+/// On every tick, call [`Self::tick`], poll the replicas, then call [`Self::analyze`].
 #[derive(Debug)]
 pub struct Controller {
     term: u64,
     rollouts: BTreeMap<Revision, TrackedRollout>,
 }
 
-/// What the leader must do.
+/// An action for the leader to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Propose this command. If it gets lost, it is decided again after the next interval.
+    /// Propose this command. If it's lost, the decision is made again after the next interval.
     Move(MoveRollout),
-    /// Tear down a control, with the usual guards.
+    /// Tear down a control, subject to the usual guards.
     TearDown {
-        /// The rollout that is done.
+        /// The completed rollout.
         id: Revision,
-        /// The service.
+        /// The control's service.
         service: ServiceName,
-        /// The control.
+        /// The group to tear down.
         group: GroupName,
     },
 }
 
 #[derive(Debug)]
 struct TrackedRollout {
-    /// The ticks until the current interval ends.
+    /// Ticks remaining in the current interval.
     ticks_left: u32,
-    /// The intervals since the last command, which stored a checkpoint.
+    /// Intervals since a checkpoint was last proposed.
     unsaved_intervals: u32,
     analyzer: Analyzer,
     cursor: Cursor,
-    /// Why the last teardown was refused.
+    /// Why the last teardown was rejected.
     rejection: Option<Finding>,
 }
 
 impl Controller {
-    /// Creates the controller of a leader that has applied all entries of earlier terms.
+    /// Creates a controller for `term`. The leader must have applied all entries from earlier
+    /// terms.
     pub fn new(term: u64) -> Self {
         let rollouts = BTreeMap::new();
         Self { term, rollouts }
     }
 
-    /// The term of the leader that has created this controller.
+    /// Returns the Raft term that this controller was created for.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// Counts one [`TICK`]. Returns the services whose totals [`Self::analyze`] needs now.
+    /// Advances by one [`TICK`], and returns the services to poll for [`Self::analyze`].
     pub fn tick(&mut self, registry: &Registry, history: &History) -> Vec<ServiceName> {
         let rollouts = registry.rollouts();
         self.rollouts
@@ -97,15 +101,16 @@ impl Controller {
             }
         }
 
-        // A shipped rollout and its successor have the same service. A service that is named twice
-        // would have its calls counted twice.
+        // A shipped rollout and its successor share a service. Polling it twice would double-count
+        // its traffic.
         services.sort_unstable();
         services.dedup();
         services
     }
 
-    /// Sets the services whose polling callers still use an older route. A step begins when they
-    /// follow.
+    /// Sets the services whose polling callers still use an older route.
+    ///
+    /// A step's timer doesn't start until those callers catch up.
     pub fn await_callers(&mut self, registry: &Registry, services: &[ServiceName]) {
         for (id, tracked) in &mut self.rollouts {
             let mut canaries = registry
@@ -118,7 +123,7 @@ impl Controller {
         }
     }
 
-    /// The instances to scrape in this tick. Call it before [`Self::analyze`].
+    /// Returns the instances to scrape on this tick. Call before [`Self::analyze`].
     pub fn scrape_targets(&mut self, registry: &Registry) -> Vec<ScrapeTarget> {
         let mut targets = Vec::new();
         for (id, tracked) in &mut self.rollouts {
@@ -132,7 +137,7 @@ impl Controller {
         targets
     }
 
-    /// Adds the result of a scrape, whenever it has arrived. `at` is from a monotonic clock.
+    /// Records a scrape result, which may arrive at any time. `at` is a monotonic time.
     pub fn add_scrape(
         &mut self,
         target: &ScrapeTarget,
@@ -144,7 +149,7 @@ impl Controller {
         }
     }
 
-    /// The queries to send now. `queries` are those that this replica knows.
+    /// Returns the queries that are due to run. `queries` holds this replica's definitions.
     pub fn due_queries(
         &mut self,
         registry: &Registry,
@@ -160,7 +165,7 @@ impl Controller {
         targets
     }
 
-    /// Adds the result of a query, whenever it has arrived. See [`Analyzer::add_query_result`].
+    /// Records a query result, which may arrive at any time. See [`Analyzer::add_query_result`].
     pub fn add_query_result(
         &mut self,
         target: &QueryTarget,
@@ -171,8 +176,9 @@ impl Controller {
         }
     }
 
-    /// Ends the intervals that are due. `registry` is the one of the tick. `alarms` has the
-    /// services with alarms. `now` is the wall clock.
+    /// Analyzes every rollout whose interval has elapsed, and returns the resulting decisions.
+    ///
+    /// `registry` must be the same snapshot that was passed to [`Self::tick`].
     pub fn analyze(
         &mut self,
         registry: &Registry,
@@ -202,8 +208,8 @@ impl Controller {
                 let causes = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
                     let cause = failed_requests.cause_of(&canary.service, errors, alarms)?;
-                    // A dependency that is part of this rollout is no external cause, so the
-                    // rollout must not wait for it to recover.
+                    // A dependency in the same rollout isn't an external cause, so don't wait for
+                    // it to recover.
                     if rollout.canary(&cause.service).is_some() {
                         return None;
                     }
@@ -242,8 +248,7 @@ impl Controller {
         decisions
     }
 
-    /// Takes the calls that [`Self::analyze`] has found only in the metrics of instances, so that
-    /// they can be shown to operators.
+    /// Takes the traffic that [`Self::analyze`] derived from instance metrics, for display.
     pub fn take_scraped(&mut self) -> Vec<(ServiceName, GroupName, Load)> {
         self.rollouts
             .values_mut()
@@ -251,19 +256,19 @@ impl Controller {
             .collect()
     }
 
-    /// Records why a teardown was refused, for operators. It is tried again after each interval.
+    /// Records why a teardown was rejected, for display. The teardown is retried every interval.
     pub fn record_teardown_rejection(&mut self, id: Revision, reason: &str) {
         if let Some(tracked) = self.rollouts.get_mut(&id) {
             tracked.rejection = Some(Finding::new(Cause::None, reason));
         }
     }
 
-    /// The reason for the latest decision about a rollout.
+    /// Returns the reason for a rollout's latest decision.
     pub fn reason(&self, id: Revision) -> Option<&Reason> {
         Some(self.rollouts.get(&id)?.analyzer.reason())
     }
 
-    /// The current checkpoint of a rollout.
+    /// Returns a rollout's current checkpoint.
     pub fn checkpoint(&self, id: Revision) -> Option<RolloutCheckpoint> {
         self.rollouts.get(&id).map(TrackedRollout::checkpoint)
     }
@@ -282,8 +287,8 @@ impl TrackedRollout {
 
     fn tick(&mut self, rollout: &Rollout) {
         if self.analyzer.sync_step(rollout) {
-            // The first interval of a step starts after its weights are committed. So the step is
-            // never shorter than planned.
+            // Start the first interval only after the new weights are committed, so that the step
+            // is never shorter than planned.
             self.cursor = Cursor::default();
             self.rejection = None;
             self.ticks_left = first_ticks(rollout);
@@ -300,8 +305,10 @@ impl TrackedRollout {
     }
 }
 
-/// The ticks until the first poll of a step. For a judged rollout that poll only records the totals
-/// from which the first interval is counted, so it is made at once.
+/// Returns the number of ticks until a step's first poll.
+///
+/// A rollout under analysis polls immediately, to record the starting totals for its first
+/// interval.
 fn first_ticks(rollout: &Rollout) -> u32 {
     if rollout.is_under_analysis() {
         0
@@ -310,7 +317,7 @@ fn first_ticks(rollout: &Rollout) -> u32 {
     }
 }
 
-/// Whether a move must not wait for the next checkpoint.
+/// Returns whether to propose a move immediately rather than with the next periodic checkpoint.
 fn should_propose_now(rollout: &Rollout, next_move: Move, finding: &Finding) -> bool {
     match next_move {
         Move::Stay => false,
@@ -322,8 +329,9 @@ fn should_propose_now(rollout: &Rollout, next_move: Move, finding: &Finding) -> 
     }
 }
 
-/// Adds the teardown of each remaining control to `decisions`. Once none is left, returns
-/// `Move::EndTeardown` with a warning about any that were skipped.
+/// Adds a teardown to `decisions` for each remaining control.
+///
+/// Once none remain, returns `Move::EndTeardown` with a warning about any that were skipped.
 fn tear_down(
     registry: &Registry,
     rollout: &Rollout,
@@ -336,7 +344,7 @@ fn tear_down(
             continue;
         };
 
-        // A newer group with the name of a control is another release.
+        // A newer group that reuses a control's name is a different release.
         let controls = canary
             .controls
             .iter()
@@ -361,7 +369,7 @@ fn tear_down(
         return (Move::EndTeardown, Finding::default());
     }
     let warning = format!(
-        "The teardown SKIPPED {}, where a process started after the switch and may be a new build",
+        "Teardown SKIPPED {}: an instance started after the switch and may be running a new build",
         skipped.join(", ")
     );
     (Move::EndTeardown, Finding::new(Cause::None, warning))

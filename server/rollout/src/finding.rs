@@ -1,6 +1,6 @@
-//! What a signal can find about one service. `messages` turns these into messages.
+//! Structured findings produced by signals. The `messages` module renders them as text.
 
-#![allow(missing_docs, reason = "`messages` has the message for every variant")]
+#![allow(missing_docs, reason = "each variant is described by its text in `messages`")]
 
 use trimtab_load::rate::Fault;
 use trimtab_proto::requests::Status;
@@ -10,7 +10,7 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Segment, Tally};
 
-/// One fact in a verdict. Rates are from 0 to 1, and durations are in intervals.
+/// One statement in a verdict. Rates range from 0 to 1, and durations are in intervals.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Finding {
     Errors(Errors),
@@ -23,7 +23,7 @@ pub enum Finding {
         instances: Vec<InstanceId>,
         restarts: Sides<usize>,
         exit_code: Option<u32>,
-        /// The problem that an instance has reported, in its own words.
+        /// A problem that Kubernetes reported for one of the instances.
         problem: Option<String>,
     },
     CanaryGone {
@@ -36,11 +36,12 @@ pub enum Finding {
         expected: f64,
     },
     NotSignificant,
-    /// The canary is significantly worse than its control, and may be beyond the threshold.
+    /// The canary is significantly worse than the control, and may exceed the threshold.
     NotProvenWithinThreshold,
     FromInstanceMetrics,
     Ignored,
-    /// How to allow an intended change. `detail` is a method or a response feature.
+    /// Suggests `--ignore` in case the change is intentional. `detail` is a method or response
+    /// feature.
     SuggestIgnore {
         signal: &'static str,
         detail: Option<String>,
@@ -49,7 +50,7 @@ pub enum Finding {
         signal: &'static str,
     },
     SuggestDrain(InstanceId),
-    /// A previous leader's finding. Checkpoints only contain the message.
+    /// A finding from a previous leader, of which the checkpoint only kept the text.
     Stored(String),
 }
 
@@ -73,12 +74,12 @@ pub enum Errors {
         own: f64,
         others: f64,
     },
-    /// Pairs of a status and a method.
+    /// The most common errors, as `(status, method)` pairs.
     MostFrequent(Vec<(String, String)>),
     WithEarlierSteps(Tally),
     Unreachable(u64),
     TopCaller(String),
-    /// The bake's rate is beyond the threshold, but not significantly.
+    /// The rate during the bake is too high to pass, but there isn't enough evidence to roll back.
     Elevated {
         fault: Fault,
         counts: Sides<Tally>,
@@ -134,7 +135,7 @@ pub enum Quantity {
     Query(String),
 }
 
-/// Why a [`Mean`] isn't classified the way its values suggest.
+/// Explains why a [`Mean`] was classified differently than its values suggest.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Caveat {
     Noise,
@@ -181,7 +182,7 @@ pub enum Response {
     NotSampled(Vec<String>),
 }
 
-/// Findings about both releases together, with the canary at `share` basis points.
+/// Service-wide findings, covering both releases. `share` is the canary's, in basis points.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Service {
     WorseThanBaseline { share: u32, metric: Metric },
@@ -198,11 +199,11 @@ pub enum Control {
     HarmfulStepBack { before: f64, after: f64 },
 }
 
-/// Why a signal can't be evaluated, or not yet.
+/// Why a signal can't currently be evaluated.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NoData {
     NoTraffic,
-    /// Why instance metrics can't stand in for the callers' reports.
+    /// Why instance metrics can't substitute for load reports.
     NoTrafficSource(MetricsGap),
     TrafficDropped {
         requests: u64,
@@ -236,7 +237,7 @@ pub enum NoData {
     NoInFlightReports,
     NoSizeReports,
     NoLatencyReports,
-    /// Outgoing requests aren't reported, and can't be scraped for this reason.
+    /// Outgoing requests aren't reported. The inner value says why they can't be scraped either.
     NoOutgoingReports(Box<NoData>),
     /// The release without `--metrics`, or `None` if both lack it.
     NoMetrics(Option<Side>),

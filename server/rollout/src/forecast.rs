@@ -1,4 +1,4 @@
-//! Tells an operator up front what a bake can show at the service's current traffic.
+//! Predicts what a bake will be able to detect at the service's current request rate.
 
 use trimtab_load::history::History;
 use trimtab_load::summary::Summary;
@@ -15,19 +15,19 @@ use crate::step::{self, SETTLING, Step};
 /// The number of recent minutes over which the request rate is averaged.
 const RATE_MINUTES: usize = 5;
 
-/// The ratio of per-instance loads above which load alone may make the canary look slower.
+/// Canary-to-control ratio of per-instance load above which load alone may slow the canary down.
 const LOAD_RATIO_MAX: f64 = 1.25;
 
-/// What to expect from a bake. The texts are for people, and have no final period.
+/// What to expect from a bake, as human-readable messages without final periods.
 #[derive(Debug, Default)]
 pub struct Forecast {
-    /// How much the bake can show, and what would show more.
+    /// How sensitive the bake will be, and how to improve that.
     pub summary: String,
     /// Problems that would keep this bake or a later one from passing or rolling back.
     pub warnings: Vec<String>,
 }
 
-/// The traffic that a bake can expect.
+/// The expected traffic during a bake.
 struct Traffic {
     /// Requests per second to the whole service.
     rate: f64,
@@ -79,8 +79,8 @@ impl Traffic {
         let Canary { service, group, .. } = canary;
         if self.rate == 0.0 {
             return format!(
-                "no recent traffic to {service} is on record. A verdict needs at least {} requests \
-                 to {group}",
+                "{service} has no recent traffic. A verdict requires at least {} requests to \
+                 {group}",
                 low_traffic::REQUESTS_MIN
             );
         }
@@ -93,25 +93,25 @@ impl Traffic {
         );
         if requests < low_traffic::REQUESTS_MIN {
             return format!(
-                "{expected}. A verdict needs {}, which will take about {}",
+                "{expected}. A verdict requires {}, which will take about {}",
                 low_traffic::REQUESTS_MIN,
                 minutes(low_traffic::REQUESTS_MIN / canary_rate)
             );
         }
         if step.relies_on_baseline {
             return format!(
-                "{expected}. Above 50%, a bake looks for large regressions: by default, twice the \
-                 baseline's error rate or three times its latency"
+                "{expected}. Above 50%, a bake only detects large regressions: by default, 2x \
+                 the baseline error rate or 3x the baseline latency"
             );
         }
         if requests >= low_traffic::FULL_ANALYSIS_REQUESTS {
             return format!("{expected}, which is enough for a full comparison");
         }
 
-        // By the rule of three, n requests without an error only show a rate below 3/n.
+        // By the rule of three, n error-free requests only show that the error rate is below 3/n.
         let mut summary = format!(
-            "{expected}, so an error rate of {:.1}% could go unnoticed. A full comparison needs \
-             --for {}",
+            "{expected}, so an error rate of {:.1}% could go undetected. For a full comparison, \
+             use --for {}",
             100.0 * 3.0 / requests,
             minutes(low_traffic::FULL_ANALYSIS_REQUESTS / canary_rate)
         );
@@ -142,11 +142,11 @@ fn missing_baseline(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<St
         return Some(format!("there is no baseline, so this bake {consequence}"));
     }
 
-    let problem = "there is no baseline yet, and a bake after the switch needs one";
+    let problem = "there is no baseline yet, which is required to bake after the switch";
     let control_rate = traffic.rate * (1.0 - traffic.share);
     if control_rate == 0.0 {
         return Some(format!(
-            "{problem}. This bake records it if there is enough traffic"
+            "{problem}. This bake will record one if there is enough traffic"
         ));
     }
 
@@ -155,7 +155,7 @@ fn missing_baseline(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<St
         .as_secs_f64()
         .max(health::REQUESTS_MIN / control_rate);
     (needed > traffic.seconds)
-        .then(|| format!("{problem}. Recording it takes --for {}", minutes(needed)))
+        .then(|| format!("{problem}. To record one, use --for {}", minutes(needed)))
 }
 
 fn uneven_load(service: &Service, canary: &Canary, share: f64) -> Option<String> {
@@ -165,8 +165,8 @@ fn uneven_load(service: &Service, canary: &Canary, share: f64) -> Option<String>
 
     (canary_capacity > 0.0 && ratio > LOAD_RATIO_MAX).then(|| {
         format!(
-            "each instance of {} has {ratio:.1} times the load of one of {}, which can make it look \
-             slower. Start more instances or lower its share",
+            "{} has {ratio:.1}x the per-instance load of {}, which can make it look slower. Add \
+             instances or lower its share",
             canary.group,
             canary.control_names()
         )

@@ -1,8 +1,11 @@
-//! Compares a whole service with its baseline, and the control with the canary.
+//! Detects service-wide degradation and unhealthy controls.
 //!
-//! The signals ask whether the canary is worse than the control. That misses two cases. A canary
-//! can overload a database that both releases use, so that both fail alike. And the control can be
-//! the worse release, for example after a migration, so that a rollback would cause an outage.
+//! The other signals check whether the canary is worse than the control, which misses two cases:
+//!
+//! - The canary harms both releases equally, for example by overloading a shared database.
+//!   Comparing the whole service with its baseline catches this.
+//! - The control is the worse release, for example after a migration, so rolling back would cause
+//!   an outage.
 
 mod baseline;
 mod control;
@@ -30,14 +33,16 @@ use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::{MINUTE, Phase, SETTLING, interval_seconds};
 
-/// The failure rate of the whole service, against its baseline.
+/// Threshold for the service-wide error rate, relative to the baseline.
 const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
 
-/// A quarter of a minute, in intervals. The service is worse if it is beyond a threshold in each
-/// quarter of the last minute, or in each of the last three minutes.
+/// A quarter of a minute, in intervals.
+///
+/// A service is degraded if it exceeds a threshold in every quarter of the last minute, or in each
+/// of the last three minutes.
 const QUARTER: u32 = MINUTE / 4;
 
-/// A release needs requests in this many quarters of a minute to be evaluated over that minute.
+/// Number of quarters in which a release needs traffic for that minute to be evaluated.
 const QUARTERS_MIN: usize = 3;
 
 /// How far back the analysis looks once there is no control.
@@ -51,7 +56,7 @@ pub(crate) struct Health {
     window: Window<Period>,
 }
 
-/// The plan's settings of the signals that also apply to the whole service.
+/// Signal settings that also apply to the service-wide comparison.
 #[derive(Debug)]
 pub(crate) struct HealthSettings {
     pub(crate) failures: Settings,
@@ -59,34 +64,35 @@ pub(crate) struct HealthSettings {
     pub(crate) latency: Settings,
 }
 
-/// The part of [`Health`] that is stored in the checkpoint, so that a new leader can continue.
+/// The checkpointed part of [`Health`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct State {
     #[prost(message, required, tag = "1")]
     baseline: Baseline,
     #[prost(message, required, tag = "2")]
     successes: Successes,
-    /// The fraction of the control's calls without a success, while the control is worse in them.
+    /// The control's fault rate when it was last found worse, excluding routine client errors and
+    /// redirects.
     #[prost(double, tag = "4")]
     control_faults: f64,
     /// Set while the control has more unsuccessful requests than the canary.
     #[prost(message, optional, tag = "10")]
     control_problem: Option<control::Unsuccessful>,
-    /// The recent calls of both releases that had no success.
+    /// Recent unsuccessful requests across both releases.
     #[prost(message, required, tag = "6")]
     recent_unsuccessful: Tally,
-    /// The value of `recent_unsuccessful` when this step began, if the step is a step back.
+    /// After a step back, the value that `recent_unsuccessful` had just before it.
     #[prost(message, optional, tag = "7")]
     before_step_back: Option<Tally>,
-    /// The length of the intervals that `successes` counts in.
+    /// The interval length that `successes` was measured with.
     #[prost(uint32, tag = "8")]
     interval_seconds: u32,
-    /// The service's errors since the step began, or since it recovered from a baseline outage.
+    /// Service-wide errors since the step started, or since an outage in the baseline ended.
     #[prost(message, required, tag = "9")]
     step_failures: Tally,
 }
 
-/// The calls of one interval, for the whole service and for each release.
+/// One interval's traffic, both service-wide and per release.
 #[derive(Debug)]
 struct Period {
     all: Values,
@@ -103,8 +109,7 @@ struct Values {
 }
 
 impl Health {
-    /// Continues from the state of an earlier leader, or else begins with the minutes `before` the
-    /// rollout.
+    /// Restores checkpointed state, or computes a baseline from the minutes `before` the rollout.
     pub(crate) fn new(
         stored: Option<State>,
         before: &[Summary],
@@ -117,8 +122,9 @@ impl Health {
             ..State::default()
         });
 
-        // A rollout learns the usual success rate from its first requests. A bake's first requests
-        // may already be harmed, so it uses the history, unless it has inherited a rate it can use.
+        // A rollout learns the normal success rate from its first requests. When a bake starts, the
+        // canary may already be causing harm, so use the history unless a rate with the same
+        // interval length was inherited.
         if plan.is_bake && state.interval_seconds != seconds {
             state.successes = Successes::from_history(before, seconds);
         }
@@ -142,7 +148,7 @@ impl Health {
         self.window.clear();
     }
 
-    /// A bake whose time starts over is evaluated on its error rate from then on.
+    /// Resets the step's error count when a bake's timer restarts.
     pub(crate) fn restart_clock(&mut self) {
         self.state.step_failures = Tally::default();
     }
@@ -152,8 +158,7 @@ impl Health {
             return;
         }
 
-        // A single visitor can cause any number of 429s, just like 404s. So overload statuses do
-        // not count as faults of the whole service.
+        // Exclude overload statuses, since a single end user can trigger any number of 429s.
         let faults = |side, fault, settings: &Settings| {
             let is_excluded =
                 |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
@@ -170,8 +175,8 @@ impl Health {
                 sample.unattributed_requests(),
                 &context.ready[side],
             );
-            // A call that found its release unreachable went to the other release, so it has not
-            // failed for the service.
+            // Requests that couldn't reach one release went to the other, so they aren't
+            // service-wide errors.
             let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
             failures.all - outliers.outlier_tally(failures) - unreachable
         });
@@ -215,8 +220,8 @@ impl Health {
             unsuccessful,
         };
         if context.step.share == WHOLE {
-            // The control only completes requests from before the switch. Those are its slowest
-            // ones and its timeouts, so they don't show how it would handle traffic.
+            // At 100%, the control is only finishing its slowest requests from before the switch,
+            // which aren't representative.
             period.sides.control = Values::default();
             period.failed.control = Breakdown::default();
             period.unsuccessful.control = Breakdown::default();
@@ -226,10 +231,10 @@ impl Health {
         self.update_state(context);
     }
 
-    /// Updates what a new leader gets, after an interval has entered the window.
+    /// Updates the checkpointed state after an interval has been added to the window.
     fn update_state(&mut self, context: &Context<'_>) {
-        // An outage that began within the last minute hardly shows in the mean of that minute. So
-        // the last quarter is used if it is worse.
+        // An outage that just started barely affects the one-minute average, so use the last
+        // quarter if it's worse.
         let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.unsuccessful(count));
         self.state.recent_unsuccessful = if quarter.mean() > minute.mean() {
             quarter
@@ -252,8 +257,10 @@ impl Health {
         }
     }
 
-    /// Whether the calls of the control may add to the baseline. At a larger share, harm that the
-    /// canary does to the control would become the baseline. A step back has such harm too.
+    /// Returns whether the control's current traffic can contribute to the baseline.
+    ///
+    /// At larger shares or after a step back, the canary may be harming the control, which would
+    /// contaminate the baseline.
     fn is_baseline_period(&self, context: &Context<'_>) -> bool {
         let step = context.step;
         if context.rollout.is_bake() {
@@ -266,7 +273,7 @@ impl Health {
             && (step.index == 0 || step.phase == Phase::BeforeBake && is_small)
     }
 
-    /// The answer of the signal `service`.
+    /// Evaluates the `service` signal.
     pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
         let recent = self.assess_recent(context);
         if recent.classification == Classification::Pass && context.is_step_time_elapsed() {
@@ -275,12 +282,12 @@ impl Health {
         recent
     }
 
-    /// Keeps a bake from passing while a value is beyond its threshold, significantly or not.
+    /// Keeps a bake from passing while any value exceeds its threshold, even if not significantly.
     fn assess_bake(&self, context: &Context<'_>) -> Option<Assessment> {
         let mut values = self.last(MINUTE);
         if context.step.relies_on_baseline {
-            // Nothing else covers the whole bake when there is no control. Latency is still that
-            // of the last minute, since the release may have been warming up.
+            // With no control, this is the only check that covers errors over the whole bake.
+            // Latency still uses the last minute, to allow for warm-up.
             if self.state.step_failures.mean() > values.failures.mean() {
                 values.failures = self.state.step_failures;
             }
@@ -338,7 +345,7 @@ impl Health {
         }
     }
 
-    /// Without a baseline, only an outage can be found.
+    /// Checks for an outage, the only problem that is detectable without a baseline.
     fn assess_without_baseline(&self, context: &Context<'_>) -> Assessment {
         if let Some(finding) = self.find_outage(context) {
             return Assessment::new(Classification::ServiceWorse, finding);
@@ -350,11 +357,11 @@ impl Health {
         Assessment::new(Classification::Skipped, finding)
     }
 
-    /// The release that was beyond the thresholds of the baseline throughout the last minute, if
-    /// the other one had calls and was within them.
+    /// Returns the release that exceeded the baseline thresholds throughout the last minute,
+    /// provided the other release had traffic and stayed within them.
     pub(crate) fn only_degraded_side(&self, context: &Context<'_>) -> Option<Side> {
-        // The first minute after a step back still has calls from the earlier shares. So the
-        // comparison waits until the last minute is free of them.
+        // The first minute after a step back includes requests sent at the old weights, so wait
+        // until it has left the window.
         let is_comparable =
             context.rollout.stepped_back_from.is_none() || context.elapsed >= 2 * MINUTE;
         if !is_comparable {
@@ -377,7 +384,7 @@ impl Health {
             .then_some(side)
     }
 
-    /// Whether only the control was recently beyond the thresholds, significantly or not.
+    /// Returns whether only the control recently exceeded the thresholds, significantly or not.
     pub(crate) fn is_canary_unaffected(&self) -> bool {
         let exceeds_threshold = |side: Side| {
             [MINUTE, SETTLING].into_iter().any(|count| {
@@ -390,8 +397,9 @@ impl Health {
         exceeds_threshold(Side::Control) && !exceeds_threshold(Side::Canary)
     }
 
-    /// Finds a service that has failed most of its calls for a minute, in a bake that has no
-    /// control. That is too much for any baseline, so the bake must not pass without one.
+    /// Detects a service that has failed most requests for a minute during a bake above 50%.
+    ///
+    /// Such an error rate is unacceptable whatever the baseline would have been.
     fn find_outage(&self, context: &Context<'_>) -> Option<Service> {
         if !context.step.relies_on_baseline || self.settings.failures.is_ignored {
             return None;
@@ -409,7 +417,7 @@ impl Health {
         })
     }
 
-    /// Like [`Self::find_excess`], but `None` until the window has `count` intervals.
+    /// Like [`Self::find_excess`], but returns `None` until the window holds `count` intervals.
     fn find_sustained_excess(
         &self,
         context: &Context<'_>,
@@ -422,8 +430,8 @@ impl Health {
         self.find_excess(context, count, length)
     }
 
-    /// Finds a value that is beyond its threshold in the last `count` intervals, and in each
-    /// part of them. A part has `length` intervals.
+    /// Finds a metric that exceeds its threshold over the last `count` intervals, both overall and
+    /// in every chunk of `length` intervals.
     fn find_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<Service> {
         let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
         let chunks: Vec<_> = periods
@@ -453,7 +461,7 @@ impl Health {
         })
     }
 
-    /// Compares values with the baseline, which takes the place of the control.
+    /// Compares `values` with the baseline, which appears as the control in the returned metrics.
     fn metrics(&self, values: Values) -> Vec<Metric> {
         let baseline = &self.state.baseline;
         let compare =
@@ -468,7 +476,7 @@ impl Health {
             };
 
         let failures = compare(
-            "failure rate",
+            "error rate",
             MetricUnit::Ratio,
             values.failures,
             baseline.error_rate,
@@ -494,7 +502,7 @@ impl Health {
         (!settings.is_ignored).then(|| LATENCY_ALARM_THRESHOLD.at_least(settings.threshold))
     }
 
-    /// The calls of both releases without a success, in the last `count` intervals.
+    /// Returns both releases' unsuccessful requests over the last `count` intervals.
     fn unsuccessful(&self, count: u32) -> Tally {
         self.window
             .last(count)
@@ -506,8 +514,8 @@ impl Health {
         Values::sum(self.window.last(count).map(|period| period.all))
     }
 
-    /// Whether a release had a problem throughout the last minute, as opposed to a short pause or a
-    /// few requests left over from an earlier share.
+    /// Returns whether a release had a problem throughout the last minute, which rules out brief
+    /// stalls and stragglers from an earlier step.
     fn persists_for_a_minute(&self, side: Side, has_problem: impl Fn(Values) -> bool) -> bool {
         let quarters = (0..MINUTE).step_by(QUARTER as usize).map(move |start| {
             let periods = self.window.last(start + QUARTER).skip(start as usize);
@@ -517,8 +525,7 @@ impl Health {
         active.clone().count() >= QUARTERS_MIN && active.all(has_problem)
     }
 
-    /// The values of each release in the last minute. `None` before this step has had a whole
-    /// minute.
+    /// Returns each release's values for the last minute, or `None` in the step's first minute.
     fn last_minute(&self) -> Option<Sides<Values>> {
         let minute = self.window.last(MINUTE);
         let sum = |side| Values::sum(minute.clone().map(|period| period.sides[side]));

@@ -1,4 +1,4 @@
-//! The calls to a canary and its control in one interval.
+//! Canary and control traffic during one analysis interval.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -20,68 +20,69 @@ use crate::queries::QueryResult;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 
-/// An estimate assumes at least this coverage, so that it never divides by zero.
+/// Lower bound on scrape coverage when extrapolating, to avoid dividing by zero.
 const COVERAGE_MIN: f64 = 0.001;
 
-/// The calls to one service in one interval.
+/// One service's traffic during an interval.
 #[derive(Debug, Default)]
 pub(crate) struct Interval {
     pub(crate) sides: Sides<Sample>,
-    /// The calls that found no instance of any group.
+    /// Requests for which no group had an available instance.
     pub(crate) no_instance: u64,
     pub(crate) origin: Origin,
-    /// The windows of queries that have ended.
+    /// Query results that arrived during the interval.
     pub(crate) query_results: Vec<QueryResult>,
-    /// The methods that only the canary has compressed so far.
+    /// Methods whose responses only the canary has compressed so far.
     pub(crate) newly_compressed: Vec<String>,
-    /// The calls that each release has reported as a caller, by the called service.
+    /// Outgoing requests reported by each release, keyed by dependency.
     pub(crate) outgoing: Sides<BTreeMap<ServiceName, Requests>>,
 }
 
-/// Who has counted the calls of an interval.
+/// The source of an interval's request counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd)]
 pub(crate) enum Origin {
     #[default]
     Callers,
-    /// Callers count calls and failures, as gRPC clients do. The table of methods comes from the
-    /// instances.
+    /// Callers such as gRPC clients report the totals, and instance metrics supply the per-method
+    /// breakdown.
     Both,
     Instances,
 }
 
-/// The calls to one release.
+/// One release's traffic during an interval.
 #[derive(Debug, Default)]
 pub(crate) struct Sample {
     pub(crate) load: Load,
-    /// The calls by method and status. Only some callers report this table.
+    /// Breakdown by method and status, which only some callers report.
     pub(crate) table: Table,
     pub(crate) samples: Samples,
-    /// The calls to each instance. Callers may not name the instance of a successful call, so such
-    /// calls can be missing.
+    /// Traffic per instance. Some callers omit successful requests.
     pub(crate) instances: BTreeMap<InstanceId, Load>,
-    /// The calls of each caller that reported faults. Empty without TLS.
+    /// Traffic from each caller identity that reported faults. Empty without TLS.
     pub(crate) identities: Vec<(String, Load)>,
-    /// The part of the release's calls that was counted. It is below 1 if scrapes are missing.
+    /// Fraction of the release's traffic that was observed. Below 1 if scrapes are missing.
     pub(crate) coverage: f64,
-    /// The failures of cold starts that were removed. The table still has them.
+    /// Cold-start errors that were removed from the counts. They remain in `table`.
     pub(crate) cold_start_failures: u64,
-    /// How many more calls have begun than ended. A call is reported when it ends, so after a
-    /// change of the weights, the streams of the old shares are reported for minutes.
+    /// Net increase in in-flight requests.
+    ///
+    /// Requests are reported on completion, so without this correction, long streams would reflect
+    /// the old weights for minutes after a shift.
     pub(crate) opened: f64,
 }
 
-/// The groups of each release.
+/// Returns the canary group and the control groups.
 pub(crate) fn groups(canary: &Canary) -> Sides<&[GroupName]> {
     Sides::new(slice::from_ref(&canary.group), &canary.controls)
 }
 
-/// The faults among the calls of a row.
+/// Returns a row's fault tally, excluding canceled requests.
 pub(crate) fn row_faults(row: &Row, fault: Fault) -> Tally {
     let is_counted = row.status.outcome() != Outcome::Canceled;
     Tally::new(fault.includes(row.status).into(), is_counted.into()) * row.sums.requests as f64
 }
 
-/// The calls that these groups have made, by the called service.
+/// Sums the outgoing requests from `groups`, by dependency.
 fn outgoing_requests(
     service: &ServiceLoad,
     groups: &[GroupName],
@@ -106,8 +107,9 @@ impl Interval {
         }
     }
 
-    /// Replaces the callers' counts with those of the instances. Data that only callers can see,
-    /// such as samples of responses, is kept.
+    /// Replaces caller-reported counts with scraped ones.
+    ///
+    /// Data that only callers can provide, such as response samples, is kept.
     pub(crate) fn use_served(&mut self, origin: Origin, mut served: Sides<Sample>) {
         self.origin = origin;
         for side in Side::BOTH {
@@ -128,8 +130,9 @@ impl Interval {
         }
     }
 
-    /// The calls that only the instances have counted, with an estimate for those instances that
-    /// were not scraped. Several controls cannot be told apart, so they are left out.
+    /// Returns the scraped traffic per group, extrapolated to instances that weren't scraped.
+    ///
+    /// The control is omitted if it spans several groups, whose traffic can't be separated.
     pub(crate) fn scraped(&self, canary: &Canary) -> Vec<(ServiceName, GroupName, Load)> {
         if self.origin != Origin::Instances {
             return Vec::new();
@@ -151,10 +154,10 @@ impl Interval {
 }
 
 impl Sample {
-    /// Adds the calls that an instance has counted.
+    /// Adds the requests scraped from an instance.
     pub(crate) fn add_served(&mut self, instance: &InstanceId, requests: &Table) {
-        // An exporter's label "3xx" includes 304, which is a success. The statuses cannot be told
-        // apart, so all of them count as 304.
+        // An exporter's "3xx" label mixes redirects with 304, which is a success. Since they can't
+        // be separated, treat them all as 304.
         let mut requests = requests.clone();
         requests.retain(|_, row| {
             if row.status == Status::REDIRECT {
@@ -175,8 +178,9 @@ impl Sample {
         self.table.merge(&requests);
     }
 
-    /// The faults of all calls, of each set of sticky users, and of each instance if the release
-    /// `has_multiple_instances`. The rows of the table for which `is_excluded` holds do not count.
+    /// Returns the fault tally, ignoring table rows that match `is_excluded`.
+    ///
+    /// The tally is segmented by bucket set, and also by instance if `has_multiple_instances`.
     pub(crate) fn faults(
         &self,
         fault: Fault,
@@ -201,8 +205,8 @@ impl Sample {
             return faults;
         }
 
-        // Callers do not report the methods of each instance, so it is unknown which instances had
-        // the rows that were left out. Each instance loses the same fraction as the whole release.
+        // Methods aren't reported per instance, so spread the excluded rows proportionally across
+        // all instances.
         let kept_faults = faults.all.total / all.total.max(1.0);
         let kept_requests = faults.all.requests / all.requests.max(1.0);
         for (id, load) in &self.instances {
@@ -216,7 +220,7 @@ impl Sample {
         faults
     }
 
-    /// Scales the calls of the scraped instances up to all instances of the release.
+    /// Extrapolates from the scraped instances to the whole release.
     fn estimate_total_load(&self) -> Load {
         let load = &self.load;
         let factor = 1.0 / self.coverage.max(COVERAGE_MIN);
@@ -231,7 +235,8 @@ impl Sample {
         }
     }
 
-    /// The calls whose instance was not named, if that is the usual case for this service.
+    /// Returns the number of requests not attributed to an instance, or 0 if most successes are
+    /// attributed.
     pub(crate) fn unattributed_requests(&self) -> f64 {
         let named: u64 = self.instances.values().map(|load| load.requests).sum();
         let unattributed = self.load.requests.saturating_sub(named);
@@ -242,7 +247,7 @@ impl Sample {
         }
     }
 
-    /// Sums up the calls to the groups of one release.
+    /// Sums the traffic to `groups`.
     fn new(service: &ServiceLoad, groups: &[GroupName]) -> Self {
         let mut sample = Self {
             coverage: 1.0,

@@ -1,14 +1,19 @@
-//! The leader's decisions about rollouts: whether a canary is worse, and what the rollout does.
+//! Canary analysis: decides whether a new release is worse, and what its rollout does next.
 //!
-//! There is no clock, no I/O and no randomness. Time is counted in ticks and judged intervals.
+//! The leader runs this pipeline once per *interval*, normally every 5 seconds:
 //!
-//! [`Controller`] turns the totals of all replicas into the calls of each interval. A [`Analyzer`] for
-//! each rollout compares them by the table of signals in `signals.rs`, and looks the answers up in
-//! the table of moves in `moves.rs`. The registry applies the move. Signals return typed
-//! [`finding`]s and the table a typed [`reason`], which `messages.rs` turns into messages.
+//! 1. [`Controller`] computes the interval's traffic from every replica's totals.
+//! 2. Each rollout's [`Analyzer`] evaluates the signals in `signals.rs`, which produce
+//!    [`finding`]s.
+//! 3. The decision table in `moves.rs` picks the next move and gives a [`reason`].
+//! 4. `messages.rs` renders the reason as text, and the move is proposed to the registry along with
+//!    a checkpoint from which a new leader can resume.
 //!
-//! docs/concepts/canary-analysis.md describes the rules for users, and docs/internals/statistics.md the
-//! statistics.
+//! The crate is deterministic: it has no I/O or randomness, and never reads a clock. Durations are
+//! counted in ticks and intervals.
+//!
+//! See `docs/concepts/canary-analysis.md` for the user-facing rules, and
+//! `docs/internals/statistics.md` for the statistics behind them.
 
 mod analysis;
 mod analyzer;

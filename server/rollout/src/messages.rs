@@ -1,6 +1,7 @@
-//! Turns findings into the messages that operators read.
+//! Renders findings as operator-facing messages.
 //!
-//! A message starts in lowercase and has no final period, so that it can be embedded in another.
+//! Messages start in lowercase and have no final period, so that they can be embedded in other
+//! text.
 
 mod errors;
 mod means;
@@ -20,10 +21,10 @@ use crate::sides::Sides;
 use crate::statistics::tally::{Segment, is_bucket_set};
 use crate::step::{MINUTE, describe_time};
 
-/// How many methods or response features a message lists.
+/// Maximum number of methods or response features listed in a message.
 const LISTED_MAX: usize = 3;
 
-/// Words the findings about one service.
+/// Formats the findings for one service.
 pub(crate) struct MessageFormatter<'a> {
     plan: &'a Plan,
     service: &'a ServiceName,
@@ -76,34 +77,35 @@ impl<'a> MessageFormatter<'a> {
                 let exit = last_exit(*exit_code);
                 if *has_instances {
                     let minute = describe_time(self.plan, MINUTE);
-                    format!("{name} has had no ready instance for {minute}{exit}")
+                    format!("{name} has had no ready instances for {minute}{exit}")
                 } else {
-                    format!("{name} has lost all its instances{exit}")
+                    format!("{name} has no instances left{exit}")
                 }
             }
-            Finding::NoReadyInstance => format!("{name} has no ready instance"),
+            Finding::NoReadyInstance => format!("{name} has no ready instances"),
             Finding::BelowShare { served, expected } => format!(
-                "{name} served {} where its share was {expected:.0}. Its calls may not end or not \
-                 be counted, or callers do not reach its instances or use an older route",
-                pluralize(served.round(), "call"),
+                "{name} served {}, but its share predicts {expected:.0}. Check for hung or \
+                 uncounted requests, unreachable instances and callers with a stale route",
+                pluralize(served.round(), "request"),
             ),
-            Finding::NotSignificant => "more calls must show whether that is chance".into(),
+            Finding::NotSignificant => "more data is needed to rule out noise".into(),
             Finding::NotProvenWithinThreshold => {
-                "the increase is significant, so it must be clearly within the threshold to pass"
+                "the increase is significant, so more data is needed to show that it's within \
+                 the threshold"
                     .into()
             }
-            Finding::FromInstanceMetrics => "this is from the metrics of the instances".into(),
-            Finding::Ignored => "the plan ignores it".into(),
+            Finding::FromInstanceMetrics => "based on instance metrics".into(),
+            Finding::Ignored => "skipped by --ignore".into(),
             Finding::SuggestIgnore { signal, detail } => {
                 let option = match detail {
                     Some(detail) => format!("'{signal}:{detail}'"),
                     None => (*signal).to_owned(),
                 };
-                format!("if that is intended, start the rollout with --ignore {option}")
+                format!("if this is expected, rerun with --ignore {option}")
             }
             Finding::SuggestHigherThreshold { signal } => format!(
-                "if that is intended, start the rollout with a higher --threshold for {signal}, \
-                 or with --ignore {signal}"
+                "if this is expected, rerun with a higher --threshold for {signal}, or with \
+                 --ignore {signal}"
             ),
             Finding::SuggestDrain(instance) => self.drain(instance),
             Finding::Stored(message) => message.clone(),
@@ -118,20 +120,20 @@ impl<'a> MessageFormatter<'a> {
             Service::WorseThanBaseline { share, metric } => {
                 let [now, baseline, threshold] = values(metric);
                 format!(
-                    "with {canary} at {}%, the {} of all calls to {service} was {now}. Its \
-                     baseline is {baseline}, and the threshold {threshold}",
+                    "with {canary} at {}%, the overall {} of {service} was {now} (baseline: \
+                     {baseline}, threshold: {threshold})",
                     rejection::percent(*share),
                     metric.name,
                 )
             }
             Service::Outage { share, failures } => format!(
-                "with {canary} at {}%, {:.0} of the last {:.0} calls to {service} failed",
+                "with {canary} at {}%, {:.0} of the last {:.0} requests to {service} failed",
                 rejection::percent(*share),
                 failures.total,
                 failures.requests,
             ),
             Service::Overruled => {
-                "an operator has promoted the rollout, so it steps back no more".into()
+                "an operator promoted the rollout, so it no longer steps back".into()
             }
         }
     }
@@ -145,22 +147,22 @@ impl<'a> MessageFormatter<'a> {
         } = self;
         match finding {
             Control::Unsuccessful(rates) => format!(
-                "{service} {control} has no success in {} of its calls, and {canary} in {}",
+                "{service} {control} has a non-success rate of {}, compared with {} for {canary}",
                 percent(rates.control),
                 percent(rates.canary),
             ),
             Control::Slow { ms } => format!(
-                "the mean latency of {service} {control} is {}, and that of {canary} {}",
+                "{service} {control} has a mean latency of {}, compared with {} for {canary}",
                 millis(ms.control),
                 millis(ms.canary),
             ),
             Control::MissingFeature { method, feature } => format!(
-                "{service} {control} has lost {} of `{method}`, which {canary} still sends",
+                "{service} {control} is missing {} in `{method}` responses, but {canary} isn't",
                 responses::describe_feature(feature),
             ),
             Control::HarmfulStepBack { before, after } => format!(
-                "{service} has had no success in {} of its calls since {control} got more of \
-                 them, and in {} before",
+                "the non-success rate of {service} rose to {} (from {}) when traffic shifted \
+                 back to {control}",
                 percent(*after),
                 percent(*before),
             ),
@@ -177,14 +179,14 @@ impl<'a> MessageFormatter<'a> {
             _ => format!("{count} times"),
         });
         format!(
-            "{instances} of {} ended {} without a drain, and those of {} {}",
-            self.name, times.canary, self.control, times.control
+            "{instances} of {} exited without draining {}, compared with {} for {}",
+            self.name, times.canary, times.control, self.control
         )
     }
 
     fn drain(&self, instance: &InstanceId) -> String {
         let service = self.service;
-        format!("to go on without it: trimtab instance drain {service} {instance}")
+        format!("to continue without this instance, run: trimtab instance drain {service} {instance}")
     }
 }
 
@@ -204,7 +206,7 @@ fn join(sentences: impl IntoIterator<Item = String>) -> String {
     message
 }
 
-/// Such as "a, b, c, and 2 more".
+/// Formats a list such as "a, b, c, and 2 more".
 fn truncated_list(all: &[String]) -> String {
     match all.split_at(all.len().min(LISTED_MAX)) {
         (listed, []) => listed.join(", "),
@@ -213,15 +215,15 @@ fn truncated_list(all: &[String]) -> String {
 }
 
 fn last_exit(code: Option<u32>) -> String {
-    code.map(|code| format!(". The last exit code was {code}"))
+    code.map(|code| format!(" (last exit code: {code})"))
         .unwrap_or_default()
 }
 
 fn without(segment: Segment) -> String {
     if is_bucket_set(segment) {
-        format!("without the sticky users whose bucket ends in {segment}")
+        format!("without sticky users whose bucket ends in {segment}")
     } else {
-        "without its worst instance".to_owned()
+        "without the worst instance".to_owned()
     }
 }
 

@@ -1,4 +1,7 @@
-//! What the instances of one service count themselves, during a rollout.
+//! Collects a service's instance metrics during a rollout.
+//!
+//! Scrapes feed the resource signals and reveal traffic that bypasses the weights. They also
+//! replace load reports when callers report too little traffic. Scrape history isn't checkpointed.
 
 mod bypass;
 mod instance;
@@ -28,27 +31,27 @@ use crate::interval::{Interval, Origin, Sample, groups};
 use crate::sides::{Side, Sides};
 use crate::step::{MINUTE, Step};
 
-/// Callers see failures that servers cannot see, so their reports are preferred. The reports are
-/// used if they have `REPORTED_FRACTION_MIN` of the served calls, or `REPORTED_REQUESTS_MIN` calls in each
-/// interval. That many calls are enough for the proof of a default bake.
+/// Load reports are used if they cover this fraction of served requests, or average
+/// `REPORTED_REQUESTS_MIN` requests per interval, which is enough for a default bake.
+///
+/// They're preferred over instance metrics because callers see errors that servers can't.
 const REPORTED_FRACTION_MIN: f64 = 0.25;
 const REPORTED_REQUESTS_MIN: f64 = 10.0;
 
-/// Instances that have left keep their metrics, up to this number of instances in all.
+/// Number of tracked instances at which metrics from departed instances are discarded.
 const TRACKED_INSTANCES_MAX: usize = 4 * INSTANCES_MAX;
 
-/// An instance to scrape now. It is not named again until its result is added.
+/// An instance that is due for a scrape. It isn't scheduled again until the result is recorded.
 #[derive(Clone, Debug)]
 pub struct ScrapeTarget {
     pub(crate) rollout: Revision,
-    /// The index of its service in the rollout.
+    /// Index of the instance's service in the rollout.
     pub(crate) service: usize,
-    /// The instance.
+    /// The instance to scrape.
     pub instance: Arc<Instance>,
-    /// The counters of the plan.
+    /// The plan's `--counter` selectors.
     pub counters: Vec<Selector>,
-    /// Whether the last scrape of the instance was slow or large. Such a scrape must not delay the
-    /// others.
+    /// Whether the previous scrape was slow or large. Expensive scrapes must not delay the others.
     pub is_expensive: bool,
 }
 
@@ -58,22 +61,22 @@ pub(crate) struct Metrics {
     ready: Sides<usize>,
     methods: Methods,
     last_minute: Window<Sides<Traffic>>,
-    /// The intervals of this step.
+    /// Intervals elapsed in this step.
     intervals: u32,
 }
 
-/// The calls to one release in some intervals.
+/// One release's traffic over one or more intervals.
 #[derive(Debug, Default)]
 struct Traffic {
-    /// The calls that the scraped instances have served.
+    /// Requests served by the scraped instances.
     served: Table,
-    /// The time that the scrapes cover, summed over the instances.
+    /// Time covered by the scrapes, summed over all instances.
     seconds: f64,
-    /// All attempts that callers have reported.
+    /// Attempts reported by callers.
     reported: f64,
-    /// The reported attempts that name a method.
+    /// Reported attempts that include a method name.
     with_methods: f64,
-    /// The highest weight, from 0 to 1.
+    /// The release's highest weight during the period, from 0 to 1.
     share: f64,
 }
 
@@ -94,12 +97,12 @@ impl Metrics {
         self.intervals = 0;
     }
 
-    /// Whether any instance names an endpoint.
+    /// Returns whether any instance has a metrics endpoint.
     pub(crate) fn has_instances(&self) -> bool {
         !self.instances.is_empty()
     }
 
-    /// Chooses the instances, and keeps the earlier choice as far as possible.
+    /// Selects the instances to scrape, keeping the previous selection where possible.
     pub(crate) fn targets(
         &mut self,
         service: &Service,
@@ -116,8 +119,8 @@ impl Metrics {
             self.ready[side] = ready.len();
 
             ready.retain(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some());
-            // Instances that were chosen before come first (`false` sorts before `true`), so that
-            // they stay among those that are taken, and their series continue.
+            // Sort previously selected instances first (`false < true`) so that their series aren't
+            // interrupted.
             ready.sort_by_key(|instance| {
                 !self
                     .instances
@@ -176,9 +179,10 @@ impl Metrics {
         }
     }
 
-    /// Ends an interval. If callers report too few calls, the calls that the instances have counted
-    /// take their place. The two counts are never added. `has_started` says whether all callers use
-    /// the weights of this step, and `seconds` is the length of the interval.
+    /// Completes an interval, substituting scraped counts if callers report too little traffic.
+    ///
+    /// The two sources are never summed. `has_started` is whether all callers use this step's
+    /// weights, and `seconds` is the interval's length.
     pub(crate) fn fill(
         &mut self,
         interval: &mut Interval,
@@ -197,8 +201,7 @@ impl Metrics {
         let mut traffic =
             Sides::from_fn(|side| Traffic::reported(load, groups(canary)[side], shares[side]));
         if !has_started && let Some(before) = self.last_minute.iter().last() {
-            // Some callers still use the earlier weights, so a release may get the higher of its
-            // two shares.
+            // Some callers still use the old weights, so allow for the higher of the two shares.
             for side in Side::BOTH {
                 traffic[side].share = traffic[side].share.max(before[side].share);
             }
@@ -218,11 +221,11 @@ impl Metrics {
         self.use_served_if_unreported(interval, served);
     }
 
-    /// Puts the `served` calls into the interval, if callers have reported too few calls or too few
-    /// methods in the last minute.
+    /// Substitutes the `served` counts if the last minute's load reports lacked traffic or method
+    /// names.
     fn use_served_if_unreported(&self, interval: &mut Interval, mut served: Sides<Sample>) {
-        // A new canary may have no series of calls before its first call. So the canary only has to
-        // answer scrapes, while the control must count calls.
+        // A new canary may not export request metrics until its first request, so it only has to
+        // respond to scrapes. The control must export them.
         let any_instance = |side, is_usable: fn(&InstanceScrapes) -> bool| {
             self.instances
                 .values()
@@ -256,7 +259,7 @@ impl Metrics {
         }
     }
 
-    /// The metrics of both releases in the last minutes of this step.
+    /// Returns both releases' metrics for the last few minutes of this step.
     pub(crate) fn releases(&self, step: &Step) -> Sides<ReleaseMetrics> {
         Sides::from_fn(|side| {
             let instances = self
@@ -267,8 +270,9 @@ impl Metrics {
         })
     }
 
-    /// Sums up the last minute, without the calls of its first `skipped` intervals. The share is
-    /// the highest of the whole minute.
+    /// Sums the last minute's traffic, omitting the oldest `skipped` intervals.
+    ///
+    /// The share is still the maximum over the whole minute.
     fn traffic(&self, skipped: usize) -> Sides<Traffic> {
         Sides::from_fn(|side| {
             let mut sum = Traffic::default();
@@ -285,7 +289,7 @@ impl Metrics {
         })
     }
 
-    /// How many ready instances each scraped one stands for.
+    /// Returns the ratio of ready instances to scraped instances.
     fn scale(&self, side: Side) -> f64 {
         let scraped = self
             .instances
@@ -306,8 +310,8 @@ impl Traffic {
                 .map(|loads| loads.get(&group).copied().unwrap_or_default());
             let total = by_weight.merge(by_name);
 
-            // The instances also serve the calls that a rule sends to their group. Those calls are
-            // added here, or the reports would look incomplete beside the served calls.
+            // Instance metrics include requests routed by rule, so count those here too or the load
+            // reports would look incomplete.
             traffic.with_methods += load
                 .tables
                 .get(&group)

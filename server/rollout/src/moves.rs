@@ -1,13 +1,13 @@
-//! The table of moves: what a rollout does with the answers of its signals.
+//! The decision table, which maps signal results to a rollout's next move.
 //!
-//! The first row that applies decides. Two promises follow from the table, and the simulations
-//! check both after each move:
+//! The first matching row wins. The table provides two guarantees, which the simulations check
+//! after every move:
 //!
-//! - No move gives calls to a release that is found worse at that moment. If both releases are, the
-//!   control's problem comes first.
-//! - A canary that is found worse is rolled back, and one that is suspected is not held above its
-//!   first share. The exceptions are row 1, the obstacles in [`restrict`], and a release that has
-//!   shipped.
+//! - Traffic never shifts to a release that is currently known to be worse. If both releases have
+//!   problems, the control's takes precedence.
+//! - A canary that is known to be worse is rolled back, and a suspected one is never held above its
+//!   first step. This doesn't apply if row 1 matches, [`restrict`] blocks the move, or the release
+//!   has already shipped.
 
 use trimtab_load::causes::{LikelyCause, RecentChange};
 use trimtab_proto::internal::v1::RolloutCheckpoint;
@@ -18,84 +18,82 @@ use crate::reason::{Clause, Reason};
 use crate::sides::Side;
 use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, wait_limit};
 
-/// After so many steps back, a rollout waits for an operator.
+/// Number of times a rollout can step back before it's held for an operator.
 const STEPS_BACK_MAX: u32 = 3;
 
-/// A wait that does not become a hold, however long it lasts.
+/// A wait that never times out into a hold.
 const WAIT_INDEFINITELY: Action = Action::Wait(u32::MAX);
 
-/// What the analysis has found about one service.
+/// Analysis results for one service.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) signals: Vec<(Classification, Reason)>,
-    /// The finding that the control is the worse release, so that a rollback would do harm.
+    /// Set if the control is the worse release, which makes a rollback unsafe.
     pub(crate) worse_control: Option<Reason>,
-    /// The release that is beyond the thresholds of the baseline while the other one is not.
+    /// The release that exceeds the baseline thresholds, if only one does.
     pub(crate) only_degraded_side: Option<Side>,
-    /// Whether the control is beyond the thresholds, and nothing shows that the canary is.
+    /// Whether the control exceeds the thresholds with no sign that the canary does.
     pub(crate) is_canary_unaffected: bool,
 }
 
-/// A dependency that likely causes the failures of a service.
+/// A dependency that is the likely cause of a service's errors.
 #[derive(Debug)]
 pub(crate) struct Dependency {
     pub(crate) cause: LikelyCause,
-    /// The dependency's last change, if that was shortly before its alarm.
+    /// The dependency's latest change, if it was made around the time its alarm fired.
     pub(crate) change: Option<RecentChange>,
 }
 
-/// Everything that a move depends on. Times are in intervals.
+/// Inputs to the decision table. Durations are in intervals.
 pub(crate) struct Inputs<'a> {
     pub(crate) rollout: &'a Rollout,
     /// `None` before the first step.
     pub(crate) step: Option<Step>,
     pub(crate) services: Vec<&'a Findings>,
-    /// Whether the planned time of the step has elapsed.
+    /// Whether the step's planned duration has elapsed.
     pub(crate) is_overdue: bool,
-    /// Whether enough intervals of the step have had calls.
+    /// Whether the step has had enough intervals with traffic.
     pub(crate) is_complete: bool,
-    /// Whether this leader has seen the calls of one minute of the step.
+    /// Whether this leader has observed a minute of traffic in this step, or five minutes have
+    /// elapsed.
     pub(crate) has_minute_of_data: bool,
-    /// Whether polling callers do not use the weights of this step yet.
+    /// Whether polling callers have yet to pick up this step's weights.
     pub(crate) awaits_callers: bool,
-    /// The dependency that likely causes the failures of a service.
     pub(crate) dependency: Option<&'a Dependency>,
-    /// How long the step has waited, how often the rollout has stepped back, and so on.
+    /// Timers and counters, such as how long the step has been waiting.
     pub(crate) checkpoint: &'a RolloutCheckpoint,
     /// Whether every service has a baseline.
     pub(crate) has_baseline: bool,
-    /// Whether the controls have the capacity to take all calls back.
+    /// Whether the controls have enough capacity for all traffic.
     pub(crate) has_control_capacity: bool,
-    /// Asks the registry why an action is not possible now.
+    /// Returns the reason the registry would reject an action, if any.
     pub(crate) blocker: &'a dyn Fn(Action) -> Option<Reason>,
 }
 
 /// What a rollout does next.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Action {
-    /// The time of the step is not over, and no signal objects to going on.
+    /// Keep running the step, which is healthy but not finished.
     Run,
-    /// The step waits. The number is a limit in intervals: a step that has waited for longer after
-    /// its planned time is held.
+    /// Wait, and hold the rollout after this many intervals beyond the step's planned duration.
     Wait(u32),
     Hold,
     Advance,
     StepBack,
-    /// The rollout undoes its step back.
+    /// Undo a step back.
     Return,
     RollBack,
-    /// The rollout goes to its first step, to see whether the controls can take all calls.
+    /// Return to the first step to test whether the controls can handle all traffic.
     TryRollBack,
 }
 
-/// An action with its reason.
 pub(crate) type ActionWithReason = (Action, Reason);
 
-/// Decides on the next move.
+/// Decides the rollout's next action.
 pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
     let (mut action, reason) = restrict(inputs, table(inputs));
 
-    // A wait becomes a hold when it exceeds its limit. A rollout that is already held stays held.
+    // Escalate a wait to a hold when it times out, or if the rollout is already held.
     let rollout = inputs.rollout;
     if let Action::Wait(limit) = action
         && (inputs.checkpoint.waited_intervals > limit || rollout.state == State::Held)
@@ -103,8 +101,7 @@ pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
         action = Action::Hold;
     }
 
-    // The plan can ask for a rollback instead of a hold. If the rollback is restricted too, the
-    // hold remains.
+    // The plan can request a rollback instead of a hold. Keep the hold if the rollback is blocked.
     if action == Action::Hold && inputs.prefers_rollback_to_hold() {
         let (restricted, reason) = restrict(inputs, (Action::RollBack, reason.clone()));
         if restricted == Action::RollBack {
@@ -114,7 +111,7 @@ pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
     (action, reason)
 }
 
-/// Returns the decision of the first row that applies.
+/// Returns the action of the first matching row.
 fn table(inputs: &Inputs<'_>) -> ActionWithReason {
     control_is_worse(inputs)
         .or_else(|| rollback_is_on_trial(inputs))
@@ -128,7 +125,7 @@ fn table(inputs: &Inputs<'_>) -> ActionWithReason {
         .unwrap_or_else(|| proceed(inputs))
 }
 
-/// Row 1: the control is worse. A step back is undone, and [`restrict`] forbids a lower share.
+/// Row 1: if the control is worse, undo any step back. [`restrict`] prevents further ones.
 fn control_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let control = inputs.worse_control()?;
     if !inputs.is_stepped_back() || inputs.is_other_canary_worse() {
@@ -138,7 +135,7 @@ fn control_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     Some((Action::Return, control.and(Clause::StepBackUndone)))
 }
 
-/// The trial of a rollback is completed after a minute, unless row 1 has undone it.
+/// Completes a trial rollback after one minute, unless row 1 has undone it.
 fn rollback_is_on_trial(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let checkpoint = inputs.checkpoint;
     let is_on_trial =
@@ -158,10 +155,11 @@ fn rollback_is_on_trial(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     }
 }
 
-/// Row 2: the canary is worse in a count. A shipped release only steps back, because it first needs
-/// a control again.
+/// Row 2: roll back if a count signal, such as the error rate, has failed.
+///
+/// At 100%, step back instead, so that there is a control to compare against.
 fn canary_is_worse_in_count(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
-    // Unlike in `Inputs::find`, all services count here, also one whose control does harm.
+    // Unlike `Inputs::find`, include services whose control is causing the degradation.
     let worse = inputs
         .services
         .iter()
@@ -174,9 +172,10 @@ fn canary_is_worse_in_count(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     }
 }
 
-/// Row 3: the canary is worse in a mean, but its load or its cold start may explain that. For the
-/// load, a step back gives the canary the same load as the control again. For the cold start, the
-/// step waits some minutes before it rolls back.
+/// Row 3: an average such as latency has regressed, possibly because of load or a cold start.
+///
+/// If load may be the cause, step back to even it out. Otherwise, give the canary a few minutes to
+/// warm up before rolling back.
 fn canary_is_worse_in_mean(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     if let Some(worse) = inputs.find(Classification::WorseUnderLoad) {
         return Some((Action::StepBack, worse));
@@ -193,8 +192,7 @@ fn canary_is_worse_in_mean(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     Some((WAIT_INDEFINITELY, worse.and(Clause::MayBeWarmingUp)))
 }
 
-/// Row 4: the whole service is worse than its baseline. A step back tests whether the canary is the
-/// cause.
+/// Row 4: if the service is worse than its baseline, step back to see if the canary is the cause.
 fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let rollout = inputs.rollout;
     let mut worse = inputs.find(Classification::ServiceWorse)?;
@@ -205,9 +203,8 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         ));
     }
 
-    // A shipped release that has stepped back and is still above the share of the bake goes lower
-    // only if the canary alone is beyond the thresholds. Otherwise nothing shows that the control
-    // would do better with more calls.
+    // Once a shipped release has stepped back, only continue down to the bake share if the canary
+    // alone is degraded. Without that, there is no evidence that the control would do better.
     let is_only_canary_degraded = inputs
         .services
         .iter()
@@ -215,8 +212,8 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let is_control_untested =
         inputs.is_above_repeated_bake() && !rollout.has_all_traffic() && !is_only_canary_degraded;
 
-    // At low traffic, a broken control makes the service worse well before it's proven worse than
-    // the canary. After a step back, the canary would get too few requests to ever prove that.
+    // At low traffic, a broken control degrades the service long before it's provably worse than
+    // the canary. Stepping back would leave the canary too little traffic to ever prove it.
     let may_be_control_only = inputs
         .services
         .iter()
@@ -232,9 +229,8 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         return Some((Action::Wait(WAIT_MAX), worse.and(clause)));
     }
 
-    // A dependency that began to fail after its own change is a more likely cause than the canary.
-    // So the rollout waits for a limited time before it steps back, unless only the canary is
-    // beyond the thresholds.
+    // A dependency that started failing after its own change is a likelier cause than the canary.
+    // Give it some time to recover, unless only the canary is degraded.
     let has_dependency_changed = inputs
         .dependency
         .is_some_and(|dependency| dependency.change.is_some());
@@ -248,7 +244,7 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     Some((Action::StepBack, worse))
 }
 
-/// The end of row 4: after [`STEPS_BACK_MAX`] steps back, the rollout does not return by itself.
+/// Row 4, continued: hold a rollout that has stepped back [`STEPS_BACK_MAX`] times.
 fn stepped_back_too_often(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let checkpoint = inputs.checkpoint;
     if !inputs.is_stepped_back() || checkpoint.steps_back < STEPS_BACK_MAX {
@@ -265,8 +261,9 @@ fn stepped_back_too_often(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     ))
 }
 
-/// Row 5: the canary is suspected, but not proven worse. The step first waits. If the suspicion
-/// lasts, the rollout steps back where it may, and is held otherwise.
+/// Row 5: wait while the canary is suspected but not proven worse.
+///
+/// If the suspicion persists, step back if possible, or else hold.
 fn canary_is_suspected(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let rollout = inputs.rollout;
     let suspicion = inputs.find(Classification::Suspected)?;
@@ -286,8 +283,9 @@ fn canary_is_suspected(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     Some((action, suspicion))
 }
 
-/// A bake above 50% can't pass without a baseline, and waiting won't produce one. It still runs for
-/// a minute first, so that an outage isn't reported as missing data.
+/// Holds a bake above 50% that has no baseline, since waiting won't produce one.
+///
+/// The bake runs for a minute first, so that an outage isn't reported as missing data.
 fn baseline_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let rollout = inputs.rollout;
     if inputs.has_baseline
@@ -308,7 +306,7 @@ fn baseline_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     ))
 }
 
-/// Row 6: a signal is inconclusive, calls are too few, or callers still use the earlier weights.
+/// Row 6: wait if a signal is inconclusive, traffic is too low, or callers still use old weights.
 fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let wait = Action::Wait(wait_limit(&inputs.rollout.plan));
 
@@ -329,8 +327,8 @@ fn evidence_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     None
 }
 
-/// Row 7: no other row applies. A step back ends when the service has been healthy for some
-/// minutes, and any other step when its time is over.
+/// Row 7, the default: advance when the step is complete, or undo a step back once the service has
+/// been healthy for `SETTLING` intervals.
 fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
     let Inputs {
         rollout,
@@ -357,7 +355,7 @@ fn proceed(inputs: &Inputs<'_>) -> ActionWithReason {
     }
 }
 
-/// Replaces an action that would do harm, or is not possible, with a wait or a hold in place.
+/// Replaces an unsafe or impossible action with a wait, a hold or a trial rollback.
 fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWithReason {
     let plan = &inputs.rollout.plan;
     let checkpoint = inputs.checkpoint;
@@ -375,17 +373,16 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
         Action::RollBack | Action::TryRollBack => Clause::RollbackBlocked,
     };
 
-    // This is the action if the rollout cannot move back. An outage of the whole service often ends
-    // by itself, so a rollout below 100% waits for that before it is held.
+    // Choose a fallback in case traffic can't shift back. Service-wide outages often resolve on
+    // their own, so a rollout below 100% waits before it's held.
     let in_place = if reason.cause == Cause::ServiceWorse && !inputs.rollout.has_all_traffic() {
         Action::Wait(WAIT_MAX)
     } else {
         Action::Hold
     };
 
-    // A control that has lost capacity may fail more calls than the canary does, so the rollback is
-    // first tried at the first step. A paused rollout makes no trial, because the trial would end
-    // the pause.
+    // A control that has lost capacity may fail more requests than the canary, so test it at the
+    // first step before rolling back. Paused rollouts skip the trial, which would end the pause.
     let needs_trial = action == Action::RollBack
         && !inputs.has_control_capacity
         && reason.cause != Cause::CanaryGone
@@ -415,7 +412,7 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
 }
 
 impl Findings {
-    /// The reason of the first signal with this classification.
+    /// Returns the reason given by the first signal with this classification.
     pub(crate) fn find(&self, classification: Classification) -> Option<Reason> {
         self.signals
             .iter()
@@ -423,16 +420,17 @@ impl Findings {
             .map(|(_, reason)| reason.clone())
     }
 
-    /// Whether only the control makes the service worse. Giving more calls to the canary then ends
-    /// the harm.
+    /// Returns whether the control alone is degrading the service, in which case advancing helps.
     fn is_control_the_cause(&self) -> bool {
         self.worse_control.is_some() && self.only_degraded_side == Some(Side::Control)
     }
 }
 
 impl Inputs<'_> {
-    /// The reason of the first signal with this classification. A service does not count while only
-    /// its control does harm, because each wait would prolong that.
+    /// Returns the reason given by the first signal with this classification.
+    ///
+    /// Skips services that are degraded only by their control, since waiting would prolong the
+    /// problem.
     pub(crate) fn find(&self, classification: Classification) -> Option<Reason> {
         self.services
             .iter()
@@ -454,14 +452,15 @@ impl Inputs<'_> {
         self.rollout.stepped_back_from.is_some()
     }
 
-    /// Whether a shipped release is above the share of the bake. Only at that share can it be
-    /// compared with its control again.
+    /// Returns whether a shipped release is still above the bake share, to which it must return for
+    /// a fair comparison with the control.
     fn is_above_repeated_bake(&self) -> bool {
         self.rollout.has_shipped && self.phase() > Some(Phase::Bake)
     }
 
-    /// Whether a rollback takes the place of a hold. A pipeline must end, but not by giving all
-    /// calls to a control that is known to be unfit.
+    /// Returns whether to roll back instead of holding, so that a deploy pipeline can finish.
+    ///
+    /// Always `false` if the control is known to be unable to take the traffic.
     fn prefers_rollback_to_hold(&self) -> bool {
         let rollout = self.rollout;
         // After a rollout has shipped, no pipeline is waiting for it.
@@ -470,7 +469,7 @@ impl Inputs<'_> {
         rollout.plan.if_held == IfHeld::RollBack && is_awaited && is_control_usable
     }
 
-    /// Whether a canary is worse in a service whose control is not.
+    /// Returns whether any service has a failing canary and a healthy control.
     fn is_other_canary_worse(&self) -> bool {
         self.services
             .iter()

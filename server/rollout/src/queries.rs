@@ -1,4 +1,4 @@
-//! The PromQL queries that an operator offers to rollouts, and when each of them is due.
+//! Validates and schedules the operator-defined PromQL queries that rollouts can use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use crate::finding::QueryError;
 use crate::sides::Sides;
 use crate::step::OBSERVATIONS_MIN;
 
-/// What Trimtab replaces in the text of a query.
+/// Placeholders in a query template.
 const SERVICE: &str = "{{service}}";
 const RELEASE: &str = "{{release}}";
 const WINDOW: &str = "{{window}}";
 
-/// The judge must see at least one window in each period in which it looks for a trend.
+/// Maximum query window. Trend detection needs at least one result per `TREND` period.
 const WINDOW_SECONDS_MAX: u64 = 120;
 
-/// The queries of a replica, by name.
+/// A replica's configured queries, by name.
 pub type Queries = BTreeMap<String, Query>;
 
-/// A query that returns one value for each call of one release.
+/// A PromQL template that yields one per-request value for a release.
 #[derive(Clone, Debug)]
 pub struct Query {
     template: String,
@@ -32,12 +32,12 @@ pub struct Query {
     must_not_fall: bool,
 }
 
-/// One window of a query, for both releases of a service.
+/// A query that is due to run for both releases of a service.
 #[derive(Clone, Debug)]
 pub struct QueryTarget {
-    /// The groups of the canary and of its control, each with its PromQL.
+    /// The group name and rendered PromQL for the canary and the control, in that order.
     pub requests: [(GroupName, String); 2],
-    /// The end of the window.
+    /// The evaluation time, which is the end of the window.
     pub at: Timestamp,
     pub(crate) rollout: Revision,
     pub(crate) service: usize,
@@ -46,7 +46,7 @@ pub struct QueryTarget {
     must_not_fall: bool,
 }
 
-/// The result of one window.
+/// A query's result for one window.
 #[derive(Debug)]
 pub(crate) struct QueryResult {
     pub(crate) name: String,
@@ -54,36 +54,36 @@ pub(crate) struct QueryResult {
     pub(crate) values: Result<Sides<f64>, QueryError>,
 }
 
-/// The windows of the queries of one service. Each begins where the last one has ended.
+/// Schedules a service's queries over consecutive, non-overlapping windows.
 #[derive(Debug, Default)]
 pub(crate) struct Windows {
-    /// The starts of the windows of each query, by the name of the query.
+    /// Window start times, by query name.
     starts: BTreeMap<String, WindowStarts>,
-    /// The answers that no interval has had yet.
+    /// Results to include in the next interval.
     pub(crate) query_results: Vec<QueryResult>,
 }
 
 #[derive(Debug)]
 struct WindowStarts {
-    /// The start of the first window. An answer for an earlier window is from an earlier step.
+    /// Start of the first window. Results for anything earlier belong to a previous step.
     first: Timestamp,
-    /// The start of the current window.
     current: Timestamp,
 }
 
-/// Checks that a replica with these queries can run those of a plan.
+/// Validates a plan's queries against this replica's definitions.
 ///
 /// # Errors
-/// A query is not known, or the bake is too short for its windows.
+///
+/// Returns an error if a query is undefined, or if the bake is too short to collect enough windows.
 pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
     for name in &plan.queries {
         let Some(query) = queries.get(name) else {
             let names: Vec<&str> = queries.keys().map(String::as_str).collect();
             let rule = match names.join(", ") {
                 names if names.is_empty() => {
-                    "needs replicas that run with --prometheus and --queries".to_owned()
+                    "requires replicas started with --prometheus and --queries".to_owned()
                 }
-                names => format!("must be one of the queries of this registry: {names}"),
+                names => format!("must be one of the configured queries: {names}"),
             };
             return Err(Invalid::new("query", name, rule));
         };
@@ -91,7 +91,8 @@ pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
         let needed = OBSERVATIONS_MIN as u64 * query.window_seconds;
         if u64::from(plan.bake_seconds) < needed {
             let rule = format!(
-                "must be at least {needed} s, because the query {name} needs {OBSERVATIONS_MIN} windows"
+                "must be at least {needed} s, because query {name} requires {OBSERVATIONS_MIN} \
+                 windows"
             );
             return Err(Invalid::new(
                 "bake",
@@ -106,22 +107,25 @@ pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
 /// An error from [`Query::new`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidQuery {
-    /// The window is out of range or has a fraction of a second.
-    #[error("its window must be 1 to {WINDOW_SECONDS_MAX} whole seconds")]
+    /// The window is out of range or isn't a whole number of seconds.
+    #[error("window must be a whole number of seconds from 1 to {WINDOW_SECONDS_MAX}")]
     Window,
     /// The template lacks a required placeholder.
-    #[error("its query must have {RELEASE} and {WINDOW}")]
+    #[error("query must contain {RELEASE} and {WINDOW}")]
     MissingPlaceholder,
     /// The template has an unknown placeholder.
-    #[error("its query can have only {SERVICE}, {RELEASE} and {WINDOW}")]
+    #[error("query contains an unknown placeholder (expected {SERVICE}, {RELEASE} or {WINDOW})")]
     UnknownPlaceholder,
 }
 
 impl Query {
-    /// Creates a query from PromQL with `{{release}}`, `{{window}}` and perhaps `{{service}}`.
+    /// Creates a query from PromQL containing `{{release}}`, `{{window}}` and optionally
+    /// `{{service}}`.
     ///
     /// # Errors
-    /// The rule that the text or the window breaks. A window has 1 to 120 whole seconds.
+    ///
+    /// Returns an error if a placeholder is missing or unknown, or if `window` isn't a whole number
+    /// of seconds from 1 to 120.
     pub fn new(
         template: &str,
         window: Duration,
@@ -146,13 +150,14 @@ impl Query {
         }
     }
 
-    /// Whether a lower value is the worse one.
+    /// Returns whether lower values are worse.
     pub fn must_not_fall(&self) -> bool {
         self.must_not_fall
     }
 
-    /// The PromQL for one release. Names have only `[A-Za-z0-9._-]`, so they cannot end a string of
-    /// PromQL.
+    /// Renders the PromQL for one release.
+    ///
+    /// Names are limited to `[A-Za-z0-9._-]`, so they can't escape a PromQL string literal.
     pub fn render(&self, service: &str, group: &str) -> String {
         let window = format!("{}s", self.window_seconds);
         self.template
@@ -163,8 +168,9 @@ impl Query {
 }
 
 impl Windows {
-    /// Ends the current window of a query if its time is over, and returns the requests for that
-    /// window. `service_index` is the position of the service in the rollout.
+    /// Returns the query to run if its window has elapsed, and starts the next window.
+    ///
+    /// `service_index` is the service's position in the rollout.
     pub(crate) fn due(
         &mut self,
         (name, query): (&str, Option<&Query>),
@@ -206,7 +212,7 @@ impl Windows {
         })
     }
 
-    /// Adds the values of the canary and its control, unless their window is of an earlier step.
+    /// Records a query result, unless it belongs to a previous step.
     pub(crate) fn add(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
         let starts = self.starts.get(&target.name);
         if starts.is_none_or(|starts| target.started < starts.first) {
@@ -217,8 +223,7 @@ impl Windows {
             Err(error) => Err(QueryError::Failed(error)),
             Ok([Some(canary), Some(control)]) => Ok(Sides::new(canary, control)),
             Ok([canary, _]) => {
-                // The message names the first release without a value. If the canary has a value,
-                // that is the control, at index 1.
+                // Name the first release without a value: the canary (index 0) or the control (1).
                 let (group, _) = &target.requests[usize::from(canary.is_some())];
                 Err(QueryError::Empty(group.clone()))
             }

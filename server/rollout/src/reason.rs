@@ -15,9 +15,9 @@ pub struct Reason {
     pub clauses: Vec<Clause>,
 }
 
-/// One part of a [`Reason`]. Shares are in basis points.
+/// One sentence of a [`Reason`]. Shares are in basis points.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs, reason = "`messages` has the message for every variant")]
+#[allow(missing_docs, reason = "each variant is described by its text in `messages`")]
 pub enum Clause {
     Found(ServiceName, Vec<Finding>),
     /// Findings that are probably a symptom of the preceding ones.
@@ -36,13 +36,13 @@ pub enum Clause {
     StepBackUndone,
     StepBackDidNotHelp,
     SteppedBackTooOften(u32),
-    /// The rollout would step back, but for these obstacles.
+    /// A step back is blocked for these reasons.
     StepBackBlocked(Vec<Clause>),
-    /// The rollout would roll back, but for these obstacles.
+    /// A rollback is blocked for these reasons.
     RollbackBlocked(Vec<Clause>),
     ControlWasWorse,
     ReportOnly,
-    /// A message that comes from the registry or from stored verdicts, and is already worded.
+    /// Preformatted text from the registry or a stored verdict.
     Text(String),
 }
 

@@ -1,4 +1,4 @@
-//! What a plan says about one signal.
+//! A signal's settings after applying the plan's `--threshold` and `--ignore` options.
 
 use trimtab_load::threshold::Threshold;
 
@@ -6,8 +6,7 @@ use trimtab_load::threshold::Threshold;
 pub(crate) struct Settings {
     pub(crate) threshold: Threshold,
     pub(crate) is_ignored: bool,
-    /// The calls of these methods do not count for the signal. For `responses`, an entry can also
-    /// be a trait.
+    /// Methods excluded from the signal. For `responses`, this can also list response features.
     pub(crate) ignored_methods: Vec<String>,
 }
 

@@ -1,8 +1,8 @@
-//! A value for the canary and one for its control.
+//! Pairs of canary and control values.
 
 use std::ops::{Index, IndexMut};
 
-/// One of the two releases of a service in a rollout.
+/// Either the canary or the control.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Side {
     Canary,
@@ -45,7 +45,7 @@ impl<T> Sides<T> {
 }
 
 impl<T> Sides<Option<T>> {
-    /// The values, if both releases have one.
+    /// Returns both values, or `None` if either is missing.
     pub(crate) fn both(self) -> Option<Sides<T>> {
         Some(Sides::new(self.canary?, self.control?))
     }

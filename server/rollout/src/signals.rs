@@ -1,4 +1,13 @@
-//! The table of signals. A new signal is a row here, and a source of its data in `signals/`.
+//! The signals that canary analysis evaluates.
+//!
+//! Most signals are one of two kinds:
+//!
+//! - *Counts*, such as errors and restarts, accumulate evidence across steps and fail as soon as it
+//!   reaches [`EVIDENCE_THRESHOLD`].
+//! - *Means*, such as latency and CPU time, are compared over a sliding window using the sign test,
+//!   with an allowance for warm-up.
+//!
+//! To add a signal, add an entry to [`SIGNALS`] and implement its data source in `signals/`.
 
 mod count;
 pub(crate) mod counts;
@@ -26,107 +35,107 @@ use crate::assessment::{Assessment, Context};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 
-/// All signals, in the order of the verdict. If two signals have the same answer, the first one
-/// gives the message.
+/// All signals, in display order. When two are equally severe, the first provides the message.
 #[rustfmt::skip]
 pub(crate) const SIGNALS: &[Signal] = &[
     Signal {
         name: ERROR_RATE,
-        compares: "failed calls, in all and for each method",
+        compares: "failed requests, overall and per method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
-        exception: "at least +1% for one method",
+        exception: "at least +1% per method",
         source: Source::Counts(Fault::Failure, Weights { all: 0.5, methods: 0.1 }),
     },
     Signal {
         name: SUCCESS_RATE,
-        compares: "calls without a success, in all and for each method",
+        compares: "unsuccessful requests, overall and per method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
-        exception: "at least +1% for one method",
+        exception: "at least +1% per method",
         source: Source::Counts(Fault::Unsuccessful, Weights { all: 0.1, methods: 0.05 }),
     },
     Signal {
         name: RESPONSES,
-        compares: "responses that lack a usual header, cookie, media type or field of their method",
+        compares: "responses missing an expected header, cookie, media type or field",
         threshold: Some((Threshold::new(1.5, 0.05), MetricUnit::Ratio)),
         exception: "",
         source: Source::Responses(0.05),
     },
     Signal {
         name: RESTARTS,
-        compares: "instances that end without a drain",
+        compares: "instances that exit without draining",
         threshold: None,
-        exception: "clearly more often than the control",
+        exception: "significantly more than the control",
         source: Source::Restarts(0.2),
     },
     Signal {
         name: LATENCY,
-        compares: "time of successful calls: mean, p95, p99, and the mean of each method",
+        compares: "latency of successful requests: mean, p95, p99 and per-method mean",
         threshold: Some((Threshold::new(1.2, 1.0), MetricUnit::Milliseconds)),
-        exception: "a quarter more for a percentile or one method; outside the bake, at least 2x \
-                    from 25% and otherwise 10x",
+        exception: "25% higher for percentiles and methods; outside the bake, at least 10x (2x for \
+             earlier steps of 25% or more)",
         source: Source::Latency,
     },
     Signal {
         name: IN_FLIGHT,
-        compares: "calls that have not ended, for the same number of calls",
+        compares: "in-flight requests, adjusted for traffic share",
         threshold: Some((Threshold::new(3.0, 20.0), MetricUnit::Count)),
         exception: "",
         source: Source::Means(transfers::in_flight, Schedule::Always),
     },
     Signal {
         name: RESPONSE_SIZE,
-        compares: "by how much the mean size of each method's responses has fallen",
+        compares: "drop in mean response size, per method",
         threshold: Some((Threshold::new(10.0, 0.0), MetricUnit::Bytes)),
         exception: "",
         source: Source::Means(transfers::size, Schedule::Always),
     },
     Signal {
         name: "cpu",
-        compares: "CPU time for each call, by --metrics",
+        compares: "CPU time per request (requires --metrics)",
         threshold: Some((Threshold::new(1.75, 0.0), MetricUnit::Milliseconds)),
         exception: "at the end of the bake",
         source: Source::Means(resources::cpu, Schedule::AtEndOfBake),
     },
     Signal {
         name: "outbound-requests",
-        compares: "calls to other services for each call, and their failures",
+        compares: "outgoing requests per request served, and their error rate",
         threshold: Some((Threshold::new(1.5, 1.0), MetricUnit::Count)),
-        exception: "+1% for their failures; at the end of the bake",
+        exception: "+1% for the error rate; at the end of the bake",
         source: Source::Means(resources::outgoing_requests, Schedule::AtEndOfBake),
     },
     Signal {
         name: "resource-growth",
-        compares: "open files, threads and memory while they rise, by --metrics",
+        compares: "growth in open files, threads and memory (requires --metrics)",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
-        exception: "a third more for memory; at the end of the bake",
+        exception: "a third higher for memory; at the end of the bake",
         source: Source::Means(resources::growth, Schedule::AtEndOfBake),
     },
     Signal {
         name: COUNTERS,
-        compares: "each --counter, for each call",
+        compares: "each --counter, per request",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
         exception: "at the end of the bake",
         source: Source::Means(resources::counters, Schedule::AtEndOfBake),
     },
     Signal {
         name: QUERIES,
-        compares: "the value of each --query",
+        compares: "each --query result",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
         exception: "at the end of the bake",
         source: Source::Queries,
     },
     Signal {
         name: TRAFFIC,
-        compares: "the calls that the canary serves with its share",
+        compares: "the canary's traffic, relative to its share",
         threshold: None,
         exception: "80% of its share",
         source: Source::Requests,
     },
     Signal {
         name: SERVICE,
-        compares: "failures and latency of the whole service with its baseline",
+        compares: "service-wide error rate and latency, relative to the baseline",
         threshold: None,
-        exception: "failures 2x and +1%, latency 3x and +10ms, or those above if they are higher",
+        exception: "error rate 2x and +1%, latency 3x and +10ms, or those signals' thresholds \
+                    if higher",
         source: Source::Baseline,
     },
 ];
@@ -143,57 +152,58 @@ const RESPONSE_SIZE: &str = "response-size";
 const COUNTERS: &str = "counters";
 const QUERIES: &str = "queries";
 
-/// The evidence at which a canary is worse in a count. Its inverse bounds the probability of a
-/// false rollback.
+/// The e-value at which a count signal fails. Its reciprocal bounds the false rollback probability.
 pub(crate) const EVIDENCE_THRESHOLD: f64 = 100.0;
 
-/// A row of [`SIGNALS`].
+/// An entry in [`SIGNALS`].
 #[derive(Debug)]
 pub(crate) struct Signal {
     pub(crate) name: &'static str,
     compares: &'static str,
-    /// The default threshold, and the unit of its margin. `None` if a plan cannot set a threshold.
+    /// The default threshold and its margin's unit, or `None` if the threshold isn't configurable.
     threshold: Option<(Threshold, MetricUnit)>,
-    /// What the operator must know about the threshold besides its numbers.
+    /// Qualifications displayed after the threshold.
     exception: &'static str,
     pub(crate) source: Source,
 }
 
-/// Where the data of a signal comes from, and so how it is compared.
+/// A signal's data source, which determines how it's evaluated.
 ///
-/// All counts share one rate of false rollbacks, so their weights must add up to 1.
+/// Count signals share one false rollback budget, so their weights must add up to 1.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Source {
     Counts(Fault, Weights),
-    /// The number is the weight of the signal's evidence.
+    /// Sampled responses, with the signal's weight.
     Responses(f64),
-    /// The number is the weight of the signal's evidence.
+    /// Instance restarts, with the signal's weight.
     Restarts(f64),
     Latency,
     Means(ObserveFn, Schedule),
     Queries,
     Requests,
-    /// The analysis compares the service with its baseline anyway, for the table of moves.
+    /// The baseline comparison, which `Health` performs because the decision table also needs it.
     Baseline,
 }
 
-/// The comparison of one signal for one service.
+/// Evaluates one signal for one service.
 pub(crate) trait Comparison: fmt::Debug + Send {
-    /// Begins a step. After a step back, that is an earlier step than the last one.
+    /// Called when a step starts, including after a step back.
     fn start_step(&mut self) {}
 
-    /// Adds an interval, which may have no calls, and answers for the step so far.
+    /// Records an interval, which may have no traffic, and assesses the step so far.
     fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment;
 
-    /// The state to store in a checkpoint. A new leader passes it to [`Signal::start`].
+    /// Returns the state to checkpoint. A new leader passes it to [`Signal::start`].
     fn state(&self) -> Vec<u8> {
         Vec::new()
     }
 }
 
 impl Signal {
-    /// Creates the comparison of this signal, or `None` if the analysis answers the signal itself.
-    /// `state` is empty at the start of a rollout.
+    /// Creates this signal's comparison from checkpointed `state`, which is empty for a new
+    /// rollout.
+    ///
+    /// Returns `None` for the `service` signal, which `Health` evaluates.
     pub(crate) fn start(
         &'static self,
         settings: Settings,
@@ -218,19 +228,18 @@ impl Signal {
         Some(comparison)
     }
 
-    /// Whether this signal can judge without a control.
+    /// Returns whether this signal still applies when the canary has all traffic.
     pub(crate) fn works_without_control(&self, plan: &Plan) -> bool {
         match self.source {
             Source::Restarts(_) | Source::Baseline => true,
-            // A bake ends with a verdict, and must not pass without calls. A shipped release is
-            // only watched, so it needs none.
+            // A bake must not pass without traffic. A shipped release is only being monitored, so
+            // it doesn't need any.
             Source::Requests => plan.is_bake,
             _ => false,
         }
     }
 
-    /// Whether this signal judges the calls that the instances have counted, instead of the calls
-    /// that callers have reported.
+    /// Returns whether this signal is using instance metrics in place of load reports.
     pub(crate) fn uses_served_requests(&self, origin: Origin) -> bool {
         match self.source {
             Source::Counts(..) | Source::Requests | Source::Baseline => origin == Origin::Instances,
@@ -241,7 +250,7 @@ impl Signal {
         }
     }
 
-    /// Whether only instances with `--metrics` have the data of this signal.
+    /// Returns whether this signal relies on `--metrics`.
     pub(crate) fn needs_metrics(&self) -> bool {
         matches!(self.source, Source::Means(_, Schedule::AtEndOfBake))
     }
@@ -252,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weights_of_the_counts_add_up_to_one() {
+    fn count_signal_weights_add_up_to_one() {
         let weights = SIGNALS.iter().map(|signal| match signal.source {
             Source::Counts(_, weights) => weights.all + weights.methods,
             Source::Responses(weight) | Source::Restarts(weight) => weight,

@@ -1,5 +1,6 @@
-//! The statistical tests that tell a worse release from chance. docs/internals/statistics.md explains
-//! why each one was chosen.
+//! Statistical tests that separate real regressions from noise.
+//!
+//! See `docs/internals/statistics.md` for why each one was chosen.
 
 mod control_rate;
 pub(crate) mod outliers;

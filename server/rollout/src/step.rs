@@ -1,4 +1,4 @@
-//! What each step of a plan requires, and the windows of the judge. Both are counted in intervals.
+//! Step requirements and analysis window lengths, both measured in intervals.
 
 use std::time::Duration;
 
@@ -7,58 +7,59 @@ use trimtab_registry::route::WHOLE;
 
 const INTERVAL_SECONDS_MAX: u32 = 5;
 
-/// The intervals of a minute. All windows shrink in proportion if a plan has shorter intervals.
+/// Intervals per minute. If a plan uses shorter intervals, all windows shrink proportionally.
 pub(crate) const MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
 
-/// A canary that is worse in a mean gets so long to show that it improves.
+/// How long a regressed mean is given to show improvement.
 pub(crate) const TREND: u32 = 2 * MINUTE;
 
-/// A state must last so long before a rollout acts on it, unless there is proof.
+/// How long a condition must persist before a rollout acts on it without statistical proof.
 pub(crate) const SETTLING: u32 = 3 * MINUTE;
 
-/// The intervals over which means, instances and restarts are compared.
+/// The window for comparing means, instances and restarts.
 pub(crate) const LONG_WINDOW: u32 = 5 * MINUTE;
 
-/// A sum that is multiplied by this in each interval remembers about a [`LONG_WINDOW`].
+/// Per-interval decay factor that gives a sum a memory of about one [`LONG_WINDOW`].
 pub(crate) const DECAY: f64 = 1.0 - 1.0 / LONG_WINDOW as f64;
 
-/// The longest time that a step waits for a service to recover, or for a mean to improve.
+/// Maximum time that a step waits for a service to recover or a mean to improve.
 pub(crate) const WAIT_MAX: u32 = 15 * MINUTE;
 
-/// The observations that a mean needs. With fewer, the sign test cannot even make a detail
-/// inconclusive. The window of a rare method keeps twice as many, however old they are.
+/// Minimum number of observations needed to evaluate a mean.
+///
+/// With fewer, the sign test can't reach even the loosest per-method significance level. Windows
+/// retain twice this many regardless of age.
 pub(crate) const OBSERVATIONS_MIN: usize = 10;
 
 /// The requirements of one step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Step {
-    /// The index of the step in the plan. After the rollout has shipped, this is the number of
-    /// steps.
+    /// The step's index in the plan, or the number of steps once the rollout has shipped.
     pub index: u32,
-    /// The share of the canary, in parts per 10,000.
+    /// The canary's share, in basis points.
     pub share: u32,
-    /// The minimum number of judged intervals.
+    /// Minimum number of intervals to analyze.
     pub intervals: u32,
     pub(crate) phase: Phase,
-    /// Whether a bake passes or fails at this step, although the releases' loads are too different
-    /// for a close comparison.
+    /// Whether this is a bake above 50%. The releases' loads are too uneven for a close comparison,
+    /// so the verdict depends on the baseline.
     pub(crate) relies_on_baseline: bool,
 }
 
-/// The place of a step in its plan.
+/// A step's position relative to the bake.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Phase {
     BeforeBake,
-    /// The instances of both releases have about the same load.
+    /// Both releases have about the same load per instance.
     Bake,
-    /// Each instance of the canary has several times the load of one of the control.
+    /// The canary has several times the control's load per instance.
     AfterBake,
-    /// The canary is not compared with its control: it has all traffic.
+    /// The canary has all traffic, so there is no control to compare against.
     FullTraffic,
 }
 
 impl Step {
-    /// The step with this index.
+    /// Returns the plan's step at `index`.
     pub fn new(plan: &Plan, index: u32) -> Self {
         let share = plan.share(index);
         let bake = plan.bake_step();
@@ -69,8 +70,8 @@ impl Step {
             _ => (Phase::FullTraffic, 2 * plan.step_seconds),
         };
 
-        // A bake's duration applies to its starting share. The steps below it are only for
-        // stepping back, and take no longer than they do by default.
+        // A bake's duration applies to its starting share. Lower steps are only used after a step
+        // back, and are capped at the default bake duration.
         let is_starting_share = plan.is_bake && index as usize + 1 == plan.steps.len();
         let seconds = if is_starting_share {
             plan.bake_seconds
@@ -89,18 +90,18 @@ impl Step {
         }
     }
 
-    /// The share of the canary, from 0 to 1.
+    /// Returns the canary's share as a fraction from 0 to 1.
     pub(crate) fn fraction(&self) -> f64 {
         f64::from(self.share) / f64::from(WHOLE)
     }
 }
 
-/// The time of one judged interval: 5 s, or the time of a step if that is shorter.
+/// Returns the analysis interval: 5 seconds, or the step duration if that is shorter.
 pub fn interval(plan: &Plan) -> Duration {
     Duration::from_secs(interval_seconds(plan).into())
 }
 
-/// Tells the operator if the steps of a plan are so short that the windows of the judge shrink.
+/// Returns a warning if the plan's steps are short enough to shrink the analysis windows.
 pub fn short_interval_warning(plan: &Plan) -> Option<String> {
     let cause = if plan.is_bake {
         "this bake is shorter than a minute".to_owned()
@@ -109,8 +110,8 @@ pub fn short_interval_warning(plan: &Plan) -> Option<String> {
     };
     (interval_seconds(plan) < INTERVAL_SECONDS_MAX).then(|| {
         format!(
-            "{cause}, so each minute in the rules of this rollout lasts only {}. A release has less \
-             time to warm up",
+            "{cause}, so analysis windows shrink (one minute becomes {}) and the release has \
+             less time to warm up",
             describe_time(plan, MINUTE)
         )
     })
@@ -120,12 +121,12 @@ pub(crate) fn interval_seconds(plan: &Plan) -> u32 {
     plan.step_seconds.clamp(1, INTERVAL_SECONDS_MAX)
 }
 
-/// The intervals that cover a time.
+/// Converts seconds to intervals, rounding up.
 pub(crate) fn intervals_for(plan: &Plan, seconds: u32) -> u32 {
     seconds.div_ceil(interval_seconds(plan))
 }
 
-/// The length of some intervals, such as "60 s" or "3 min".
+/// Formats a number of intervals as a duration, such as "60 s" or "3 min".
 pub(crate) fn describe_time(plan: &Plan, intervals: u32) -> String {
     match intervals.saturating_mul(interval_seconds(plan)) {
         seconds @ 120.. => format!("{} min", seconds / 60),
@@ -133,8 +134,8 @@ pub(crate) fn describe_time(plan: &Plan, intervals: u32) -> String {
     }
 }
 
-/// The intervals that a step may wait for calls or for an answer of a signal: 1.5 times the bake,
-/// and at most 15 minutes.
+/// Returns how many intervals a step may wait for traffic or a conclusive result: 1.5 times the
+/// bake duration, up to 15 minutes.
 pub(crate) fn wait_limit(plan: &Plan) -> u32 {
     intervals_for(plan, (plan.bake_seconds * 3).div_ceil(2).min(15 * 60))
 }

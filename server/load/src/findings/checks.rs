@@ -1,4 +1,4 @@
-//! The checks that prove a finding within one window.
+//! Checks that produce findings from a single window.
 
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
@@ -11,24 +11,27 @@ use crate::rate::{
     ALPHA, FAILURES_MIN, Fault, Rate, is_within_noise, median_if_much_faster, slow_estimate,
 };
 
-/// A service that fails at least this part of its calls has a finding, also without another release
-/// to compare with.
+/// Service-wide error rate that produces a finding even with no other release to compare against.
 pub(super) const ERROR_RATE_THRESHOLD: f64 = 0.05;
 
-/// The level at which an outlier gets a finding. It is stricter than [`ALPHA`], because each
-/// instance of each release is another chance for a false alarm. An outlier between the two levels
-/// already does not count against its release.
+/// Significance level for reporting an outlier.
+///
+/// This is stricter than [`ALPHA`] because every instance is another opportunity for a false
+/// positive. An outlier between the two levels isn't reported, but is still excluded from its
+/// release's rate.
 const OUTLIER_ALPHA: f64 = 2e-7;
 
-/// Failures above this part of the calls are never normal for a service.
+/// Highest error rate that can be considered normal for a service.
 pub(super) const NORMAL_ERROR_RATE_MAX: f64 = 0.5;
 
-/// A service that fails this part of its calls must not reach a finding by chance.
+/// Error rate of a healthy service. Random variation around it must not produce a finding.
 const HEALTHY_ERROR_RATE: f64 = 0.01;
 
 impl RequestWindow<'_> {
-    /// All findings of this window. The whole service is checked even if a release already has a
-    /// finding. Otherwise more harm could give a less severe alarm.
+    /// Returns all findings for this window.
+    ///
+    /// The service-wide check runs even if a release already has a finding, so that a worse outage
+    /// never results in a less severe alarm.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.comparisons();
         findings.extend(self.by_identity(Fault::Failure, |requests| {
@@ -37,7 +40,7 @@ impl RequestWindow<'_> {
         findings
     }
 
-    /// The findings about releases and instances.
+    /// Returns the findings about individual releases and instances.
     pub(super) fn comparisons(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
@@ -63,7 +66,8 @@ impl RequestWindow<'_> {
         findings
     }
 
-    /// Runs a check so that the false reports of one identity change no finding of another one.
+    /// Runs `check` per caller identity, so that one caller's false reports can't alter another's
+    /// findings.
     fn by_identity(
         &self,
         fault: Fault,
@@ -76,7 +80,7 @@ impl RequestWindow<'_> {
         )
     }
 
-    /// A release that clearly has more faults than another one, also without its outliers.
+    /// Reports a release whose fault rate, excluding outliers, is significantly above another's.
     fn fault_rate_finding(
         &self,
         (group, load): (&GroupName, &Load),
@@ -85,7 +89,7 @@ impl RequestWindow<'_> {
         let fault = outlier_analysis.fault;
         let is_compared =
             |group: &GroupName| fault == Fault::Failure || self.serves_all_paths(group);
-        // A group without a ready instance has an alarm of its own.
+        // Groups with no ready instances are covered by a separate alarm.
         if !is_compared(group) || load.unreachable > 0 && !self.has_ready_instance(group) {
             return None;
         }
@@ -94,18 +98,18 @@ impl RequestWindow<'_> {
         let (better, lower) = outlier_analysis.significantly_better((group, load), others)?;
         let rate = outlier_analysis.rate(group, load);
         let mut message = format!(
-            "{group} {} {} of its {} calls, {better} {}",
-            fault.verb(),
+            "{group} has {} of {} across {} requests, compared with {} for {better}",
+            fault.rate_phrase(),
             rate.percent(),
             rate.requests,
             lower.percent(),
         );
         if fault == Fault::Failure && load.unreachable > 0 {
-            message += &format!("; {} found it unreachable", load.unreachable);
+            message += &format!("; {} couldn't reach {group}", load.unreachable);
         }
 
-        // Any visitor can ask for a missing page, so faults that one sticky user may have caused
-        // give no finding. Failures are the exception, and always give one.
+        // Any end user can request a missing page, so ignore unsuccessful requests that a single
+        // sticky user may have caused. Errors are reported regardless.
         let table = self.service.tables.get(&Some(group.clone()));
         let is_from_one_user = table
             .is_some_and(|table| table.is_dominated_by_one_set(|status| fault.includes(status)));
@@ -116,7 +120,7 @@ impl RequestWindow<'_> {
 
         let mut details = Vec::new();
         if is_from_one_user {
-            details.push("One sticky user can be the cause".to_owned());
+            details.push("A single sticky user may be the cause".to_owned());
         }
 
         Some(Finding {
@@ -132,21 +136,21 @@ impl RequestWindow<'_> {
         instances.any(|instance| instance.group() == group && instance.status() == Status::Ready)
     }
 
-    /// The outliers that are proven, and still ready.
+    /// Reports statistically significant outliers that are still ready.
     fn outliers(&self, outlier_analysis: &OutlierAnalysis<'_>) -> Vec<Finding> {
         let ready = outlier_analysis.outliers.iter().filter(|outlier| {
             let instance = self.view.instances.get(&outlier.id);
             let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
             is_ready && outlier.p_value < OUTLIER_ALPHA
         });
-        // A long window still has the calls of a release that was rolled back. So its outliers
-        // count only if their release is still judged.
+        // Long windows still contain traffic to rolled-back releases, whose outliers no longer
+        // matter.
         let current =
             ready.filter(|outlier| !self.is_long || self.scope.evaluated.contains(outlier.group));
 
         let findings = current.map(|outlier| {
             let message = format!(
-                "instance {} has {} of the {} {} of {}",
+                "instance {} accounts for {} of the {} {} to {}",
                 outlier.id,
                 outlier.faults,
                 outlier.group_faults,
@@ -163,9 +167,10 @@ impl RequestWindow<'_> {
         findings.collect()
     }
 
-    /// A release whose successes have halved since the switch to it. A scanner that asks for
-    /// missing pages lowers their part too, so their number in each second must have halved as
-    /// well.
+    /// Reports a release whose success rate has halved since the switch.
+    ///
+    /// Successes per second must have halved too, because a scanner that requests missing pages
+    /// also lowers the success rate.
     fn success_rate_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
         let now = client_faults(load);
@@ -180,11 +185,12 @@ impl RequestWindow<'_> {
             && now.p_value_above(baseline) < ALPHA;
         has_collapsed.then(|| {
             let message = format!(
-                "{group} has no success in {} of its {} calls, {} before the switch {}",
+                "{group} returned client errors or redirects for {} of {} requests, compared \
+                 with {} for {} before the switch",
                 now.percent(),
                 now.requests,
-                before.group,
                 baseline.percent(),
+                before.group,
             );
             Finding {
                 suspect: Some(group.clone()),
@@ -193,7 +199,8 @@ impl RequestWindow<'_> {
         })
     }
 
-    /// A release that is clearly slower than another one, or than the time before the switch to it.
+    /// Reports a release that is much slower than another release, or than the service was before
+    /// the switch.
     fn latency_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let finding = |message| Finding::new(Subject::Latency(group.clone()), message);
 
@@ -228,12 +235,13 @@ impl RequestWindow<'_> {
         if let Some(median) = median_if_much_faster(load, baseline) {
             let slow_median = load.latencies.quantile(0.5)?;
             return Some(format!(
-                "{group} is slow: half of its calls take more than {slow_median:.0?} ({other}: {median:.0?})"
+                "{group} has a median latency of {slow_median:.0?}, compared with {median:.0?} \
+                 for {other}"
             ));
         }
 
-        // The estimate from the calls in flight is used only for the newest release. An older
-        // release keeps its open streams when its share falls, and they would make it look slow.
+        // Only estimate latency from in-flight requests for the newest release. An older release
+        // keeps its open streams as its share drops, which would make it look slow.
         let is_newest = self.view.route.bucket_order.first() == Some(group);
         if !is_newest {
             return None;
@@ -241,12 +249,12 @@ impl RequestWindow<'_> {
 
         let estimate = slow_estimate(load, baseline)?;
         Some(format!(
-            "{group} is slow, or has many open streams: by the calls in flight, a call takes about \
-             {estimate:.1?}. That is over 10 times as long as with {other}"
+            "{group} is slow or has many open streams: in-flight requests suggest a latency of \
+             {estimate:.1?}, over 10 times that of {other}"
         ))
     }
 
-    /// A service that fails many of its requests.
+    /// Reports a high service-wide error rate.
     pub(super) fn service_error_finding(&self) -> Option<Finding> {
         let ServiceRates {
             all,
@@ -265,13 +273,13 @@ impl RequestWindow<'_> {
         }
 
         let amount = if all.faults == all.requests {
-            format!("all {} calls", all.requests)
+            format!("all {} requests", all.requests)
         } else {
-            format!("{} of the {} calls", all.percent(), all.requests)
+            format!("{} of {} requests", all.percent(), all.requests)
         };
-        let mut message = format!("{amount} to {} fail", self.view.service);
+        let mut message = format!("{amount} to {} failed", self.view.service);
         if no_instance > 0 {
-            message += &format!("; {no_instance} found no instance that callers reach");
+            message += &format!("; {no_instance} found no reachable instance");
         }
 
         Some(Finding {
@@ -280,7 +288,7 @@ impl RequestWindow<'_> {
         })
     }
 
-    /// The release that has all weight, if it has had all calls.
+    /// Returns the release with 100% of the weight, provided it served all traffic in this window.
     pub(super) fn only_release(&self) -> Option<GroupName> {
         let only = self.view.route.weights.only()?;
         let target_groups: Vec<_> = self.routed_groups().map(|(group, _)| group).collect();

@@ -1,4 +1,4 @@
-//! Measures a subject against its threshold in one window, however few calls that has.
+//! Measures a subject against its threshold in one window, with no minimum sample size.
 
 use std::time::Duration;
 
@@ -12,21 +12,19 @@ use crate::rate::{
     FAULT_ALARM_THRESHOLD, Fault, LATENCY_ALARM_THRESHOLD, Rate, SLOW_FRACTION, chernoff_bound,
 };
 
-/// Calls are clearly below a threshold if the probability is less than this that calls exactly at
-/// the threshold would look as good.
+/// Significance level for concluding that a rate has dropped below its threshold.
 const RECOVERY_ALPHA: f64 = 1e-3;
 
-/// The calls that count against a subject, such as its failed or its slow ones.
+/// A subject's rate of failed or slow requests, and the threshold for that rate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Excess {
     pub(super) rate: Rate,
-    /// The highest fraction of such calls that gives no finding. `None` if the window has nothing
-    /// to compare with.
+    /// Highest acceptable rate, or `None` if the window has nothing to compare against.
     pub(super) threshold: Option<f64>,
 }
 
 impl Excess {
-    /// Whether the calls are below the threshold. False without calls or without a threshold.
+    /// Returns whether the rate is below the threshold, or `false` if either is unknown.
     pub(super) fn is_below(self) -> bool {
         self.rate.requests > 0 && Some(self.rate.fraction()) < self.threshold
     }
@@ -68,8 +66,8 @@ impl RequestWindow<'_> {
                     .instances
                     .get(group)
                     .and_then(|loads| loads.get(id));
-                // A long window with few faults does not sum up its instances. The rate of the
-                // whole group is used then.
+                // Long windows with few faults have no per-instance counts, so fall back to the
+                // group's rate.
                 let Some(instance) = instance else {
                     return Excess {
                         rate: all,
@@ -101,8 +99,8 @@ impl RequestWindow<'_> {
             };
         }
 
-        // Ambiguous failures, such as NOT_FOUND, may be normal for the service. So they count only
-        // beyond the rate that the service had earlier.
+        // Ambiguous errors such as NOT_FOUND may be routine for this service, so derive the
+        // threshold from its earlier error rate.
         let earlier = self.service.earlier;
         let unusual = match earlier.requests {
             0 => NORMAL_ERROR_RATE_MAX,
@@ -134,7 +132,7 @@ impl RequestWindow<'_> {
         }
     }
 
-    /// The other release with the smallest part of faults, and that part.
+    /// Returns the other release with the lowest fault rate, along with that rate.
     fn lowest_fault_rate(
         &self,
         group: &GroupName,
@@ -146,7 +144,7 @@ impl RequestWindow<'_> {
             .min_by(|(_, a), (_, b)| a.total_cmp(b))
     }
 
-    /// The fastest of the releases that `group` is compared with, and its median latency.
+    /// Returns the fastest release that `group` is compared with, along with its median latency.
     fn lowest_median(&self, group: &GroupName) -> Option<(&GroupName, Duration)> {
         let before = self
             .before_switch_to(group)
@@ -157,29 +155,31 @@ impl RequestWindow<'_> {
             .min_by_key(|(_, median)| *median)
     }
 
-    /// The finding that a subject has not clearly recovered. `when` names the window of `excess`.
+    /// Builds the finding for a subject that hasn't recovered yet.
+    ///
+    /// `when` is the message suffix describing the window in which `excess` was measured.
     pub(super) fn unrecovered(&self, subject: Subject, excess: Excess, when: &str) -> Finding {
         let fraction = excess.rate.percent();
         let requests = excess.rate.requests;
         let found = match &subject {
             Subject::Service => {
                 format!(
-                    "{fraction} of the {requests} calls to {} fail",
+                    "{fraction} of {requests} requests to {} failed",
                     self.view.service
                 )
             }
             Subject::Faults(group, fault) | Subject::Instance(group, _, fault) => {
                 format!(
-                    "{group} {} {fraction} of its {requests} calls",
-                    fault.verb()
+                    "{group} has {} of {fraction} across {requests} requests",
+                    fault.rate_phrase()
                 )
             }
             Subject::Successes(group) => format!(
-                "{group} {} {fraction} of its {requests} calls",
-                Fault::Unsuccessful.verb()
+                "{group} has {} of {fraction} across {requests} requests",
+                Fault::Unsuccessful.rate_phrase()
             ),
             Subject::Latency(group) => {
-                format!("{group} is slow in {fraction} of its {requests} calls")
+                format!("{fraction} of {requests} requests to {group} were slow")
             }
         };
         let threshold = 100.0 * excess.threshold.unwrap_or_default();
@@ -204,7 +204,7 @@ impl RequestWindow<'_> {
 
         Finding {
             message: format!("{found}{when}"),
-            details: vec![format!("That is not yet clearly below {threshold:.1}%")],
+            details: vec![format!("The rate isn't significantly below {threshold:.1}% yet")],
             only_release,
             better: better.cloned(),
             suspect,

@@ -1,4 +1,4 @@
-//! The calls of one window, and the releases that are judged in it.
+//! One window of traffic, and the releases to evaluate in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,13 +15,13 @@ use crate::rate::{Fault, Rate};
 use crate::recent_history::BeforeSwitch;
 use crate::service_load::ServiceLoad;
 
-/// The releases that can have a finding, and those that they are compared with.
+/// Which releases to evaluate, and what to compare them with.
 #[derive(Debug)]
 pub(super) struct Scope {
     pub(super) evaluated: Vec<GroupName>,
-    /// The releases to compare with. `None` means all releases that had calls.
+    /// Releases to compare with, or `None` for every release that received traffic.
     pub(super) compared_with: Option<Vec<GroupName>>,
-    /// The outliers of all windows. Their faults do not count against their releases.
+    /// Outliers found in any window. Their faults don't count against their releases.
     pub(super) outliers: BTreeSet<InstanceId>,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct RequestWindow<'a> {
     pub(super) view: &'a ServiceView,
     pub(super) scope: &'a Scope,
     pub(super) service: &'a ServiceLoad,
-    /// The calls of all callers of the `service`, or those of one identity.
+    /// The traffic to evaluate, either from all callers or from a single identity.
     pub(super) loads: &'a BTreeMap<TargetGroup, Load>,
     pub(super) length: Duration,
     pub(super) is_long: bool,
@@ -39,19 +39,19 @@ pub(super) struct RequestWindow<'a> {
     pub(super) solo: &'a SoloAges,
 }
 
-/// The requests to the whole service.
+/// Service-wide error rates.
 pub(super) struct ServiceRates {
     pub(super) all: Rate,
-    /// All requests, but without counting failures that may be usual, such as NOT_FOUND from a gRPC
-    /// client.
+    /// The error rate excluding errors that may be routine, such as NOT_FOUND from a gRPC client.
     pub(super) unambiguous: Rate,
-    /// The requests that found no instance.
+    /// Requests for which no instance was available.
     pub(super) no_instance: u64,
 }
 
 impl Scope {
-    /// Judges the groups that get calls: by weight, by a rule or by their name. The calls of any
-    /// other group are from before a change of the route.
+    /// Selects the groups that currently receive traffic by weight, by rule or by name.
+    ///
+    /// Traffic to any other group predates a route change.
     pub(super) fn in_use(view: &ServiceView, recent: &ServiceLoad) -> Self {
         let in_use = view.groups.iter().filter(|(group, state)| {
             let by_name = recent.by_name.get(&Some(group.clone()));
@@ -79,7 +79,7 @@ impl<'a> RequestWindow<'a> {
             .filter(|(group, _)| scope.evaluated.contains(group))
     }
 
-    /// The releases that `group` is compared with.
+    /// Returns the releases to compare `group` with.
     pub(super) fn others(
         &self,
         group: &GroupName,
@@ -90,7 +90,7 @@ impl<'a> RequestWindow<'a> {
         })
     }
 
-    /// The outliers of this window.
+    /// Finds this window's outliers.
     pub(super) fn outlier_analysis(&self, fault: Fault) -> OutlierAnalysis<'a> {
         let was_solo = |id: &InstanceId| self.solo.get(id).is_some_and(|age| *age < self.length);
         OutlierAnalysis::new(
@@ -109,7 +109,7 @@ impl<'a> RequestWindow<'a> {
             .unwrap_or_default()
     }
 
-    /// The calls before the switch to `group`, if it has all calls now.
+    /// Returns the pre-switch traffic, if `group` now has 100% of the weight.
     pub(super) fn before_switch_to(&self, group: &GroupName) -> Option<&'a BeforeSwitch> {
         let has_all_requests = self.view.route.weights.only() == Some(group);
         if has_all_requests {
@@ -119,9 +119,9 @@ impl<'a> RequestWindow<'a> {
         }
     }
 
-    /// Whether a group gets calls of all paths, and not only those of a rule's path prefix.
-    /// Statuses and latencies differ between paths, so they cannot be compared for a group that
-    /// serves only some.
+    /// Returns `false` if `group` has no weight and is the target of a path prefix rule.
+    ///
+    /// Statuses and latencies vary by path, so such a group isn't comparable with the others.
     pub(super) fn serves_all_paths(&self, group: &GroupName) -> bool {
         let route = &self.view.route;
         route.weights.get(group) > 0
@@ -130,7 +130,7 @@ impl<'a> RequestWindow<'a> {
             })
     }
 
-    /// The groups of the route that had calls.
+    /// Returns the groups in the route that received traffic.
     pub(super) fn routed_groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
         self.groups()
             .filter(|(group, load)| is_in_route(self.view, group) && load.requests > 0)
@@ -144,14 +144,14 @@ impl<'a> RequestWindow<'a> {
         };
         let mut unambiguous = all;
 
-        // Calls to a group without weight are from before a rollback, unless there are no others.
+        // Traffic to groups outside the route predates a rollback, so only use it as a last resort.
         let mut groups: Vec<_> = self.routed_groups().collect();
         if groups.is_empty() {
             groups.extend(self.groups());
         }
         for (_, load) in groups {
-            // Unreachable calls are not counted here. Such a call went to another group or found no
-            // instance, and is counted there.
+            // Requests that couldn't reach this group are already counted under another group or as
+            // `no_instance`.
             let rate = Rate::from_requests(load);
             let faults = rate.faults.saturating_sub(load.ambiguous_errors);
             all = all.merge(rate);
@@ -170,7 +170,7 @@ fn is_in_route(view: &ServiceView, group: &GroupName) -> bool {
     view.route.weights.get(group) > 0 || view.route.rules.targets(group)
 }
 
-/// The calls with an answer that is no failure, and the client errors and redirects among them.
+/// Returns the rate of client errors and redirects among requests that didn't fail.
 pub(super) fn client_faults(load: &Load) -> Rate {
     Rate {
         requests: load.successes().saturating_add(load.client_faults()),

@@ -1,9 +1,9 @@
-//! Remembers when an instance had faults while it was *alone*: the other instances of its release
-//! had too few calls to show that they do better.
+//! Tracks instances that had faults while running *solo*, meaning that their peers received too
+//! little traffic for a comparison.
 //!
-//! If a dependency fails, all instances fail alike, and callers eject some of them. An instance
-//! that remains then collects faults, while the ejected ones keep their good rate from before the
-//! outage. These faults do not show that the instance is worse than the others.
+//! When a dependency fails, every instance fails equally and callers eject some of them. The
+//! remaining instance keeps accumulating faults while the ejected ones retain their low rates from
+//! before the outage, which would make it look like an outlier.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -16,21 +16,22 @@ use super::unattributed_requests;
 use crate::rate::{FAILURES_MIN, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
-/// An instance that is alone has at least this part of the calls of its group. It may not have all,
-/// because each caller ejects instances by itself, and some kinds of callers never do.
+/// Minimum share of its group's traffic at which an instance counts as solo.
+///
+/// This is below 100% because callers eject instances independently, and some never do.
 const SOLO_FRACTION_MIN: f64 = 0.9;
 
-/// The instances of one service that had faults while they were alone.
+/// Tracks which of a service's instances had faults while solo.
 #[derive(Debug, Default)]
 pub(crate) struct SoloTracker {
-    /// The groups in which one instance has been alone in the latest periods.
+    /// The ongoing streak in each group that has one.
     streaks: BTreeMap<GroupName, Streak>,
-    /// The end of each instance's last run with enough faults for a finding. In a quiet service, a
-    /// run with fewer faults is often chance.
+    /// When each instance's last streak ended. Streaks with fewer than `FAILURES_MIN` faults are
+    /// ignored, since they often occur by chance at low traffic.
     until: BTreeMap<InstanceId, Timestamp>,
 }
 
-/// Consecutive periods in which one instance of a group was alone.
+/// Consecutive periods in which the same instance was solo.
 #[derive(Debug)]
 struct Streak {
     id: InstanceId,
@@ -38,14 +39,14 @@ struct Streak {
     end: Timestamp,
 }
 
-/// For some instances, the time since they last had faults while they were alone.
+/// Time since each instance last had faults while solo.
 pub(crate) type SoloAges = BTreeMap<InstanceId, Duration>;
 
 impl SoloTracker {
-    /// Adds the calls of a period that has ended at `end`.
+    /// Records the traffic in a period that ended at `end`.
     ///
-    /// `had_others` says whether other instances of a group had calls before this period. Without
-    /// them, no run begins, because they have no earlier rate that could mislead.
+    /// `had_others` reports whether an instance's peers received traffic before this period. If
+    /// they didn't, they have no stale rate to distort the comparison, and no streak starts.
     pub(crate) fn add(
         &mut self,
         end: Timestamp,
@@ -60,7 +61,8 @@ impl SoloTracker {
                 continue;
             }
 
-            // The period in which other instances return still has faults of the run.
+            // Extend the streak to cover this period, which has some of its faults even if the
+            // peers have returned.
             let earlier = self.streaks.remove(group);
             if let Some(streak) = &earlier {
                 self.record(streak, end);
@@ -87,7 +89,7 @@ impl SoloTracker {
         }
     }
 
-    /// Forgets the runs that have ended outside of `retained`.
+    /// Drops streaks that ended outside `retained`.
     pub(crate) fn expire(&mut self, retained: &RangeInclusive<Timestamp>) {
         self.streaks
             .retain(|_, streak| retained.contains(&streak.end));
@@ -104,7 +106,7 @@ impl SoloTracker {
 }
 
 impl Streak {
-    /// The run of one period, if an instance was alone in it. `requests` are all calls to the group.
+    /// Returns a single-period streak if an instance was solo. `requests` is the group's total.
     fn from_period(
         load: &ServiceLoad,
         group: &GroupName,
@@ -121,8 +123,8 @@ impl Streak {
             .sum();
         let attributed = rate.merge(others);
 
-        // An instance that fails at once can attract most calls from least-loaded balancing. The
-        // few calls of the others then still show that they do better.
+        // With least-loaded balancing, an instance that fails fast can attract most of the traffic.
+        // It isn't solo if its peers still serve enough requests to prove that they're healthier.
         let is_solo = unattributed_requests(attributed, requests) == 0.0
             && rate.requests as f64 >= SOLO_FRACTION_MIN * attributed.requests as f64
             && !rate.is_significantly_above(others);

@@ -1,37 +1,40 @@
-//! Why a scrape has no result.
+//! Scrape errors.
 
 use std::net::IpAddr;
 
 use trimtab_proto::metrics_endpoint::{KEY, RULE};
 
-/// An instance can register any address. So no message has a part of a response.
+/// An error scraping an instance's metrics.
+///
+/// Messages never quote the response, because an instance can register an arbitrary address.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ScrapeError {
-    #[error("it names no endpoint. Register it with --metrics /PATH")]
+    #[error("no metrics endpoint is configured. Register the instance with --metrics /PATH")]
     NoEndpoint,
-    #[error("its metadata {KEY} must be {RULE}")]
+    #[error("metadata {KEY} must be {RULE}")]
     InvalidEndpoint,
     #[error(
-        "the registry does not scrape {0}, because that address is local to its machine or link"
+        "the registry doesn't scrape loopback or link-local addresses such as {0}"
     )]
     LocalAddress(IpAddr),
-    #[error("the request failed: {0}")]
+    #[error("request failed: {0}")]
     Request(String),
-    #[error("it answers with the status {0}. Only 200 counts, and no redirect is followed")]
+    #[error("unexpected HTTP status {0} (expected 200; redirects aren't followed)")]
     Status(u16),
     #[error(
-        "it does not serve {0}. In Spring Boot, add the dependency micrometer-registry-prometheus, \
-         and add prometheus to management.endpoints.web.exposure.include. For another path, set the metadata {KEY}"
+        "{0} isn't exposed. For Spring Boot, add the micrometer-registry-prometheus dependency \
+         and list prometheus in management.endpoints.web.exposure.include. To use another path, \
+         set the {KEY} metadata"
     )]
     NotExposed(String),
-    #[error("its response did not end in time")]
+    #[error("request timed out")]
     Timeout,
-    #[error("its response has more than 16 MiB")]
+    #[error("response exceeds 16 MiB")]
     TooLarge,
-    #[error("its response has no known metric in the text format of Prometheus")]
+    #[error("response contains no recognized metrics in Prometheus text format")]
     NoMetrics,
-    /// It does not count against a release.
-    #[error("the registry skipped the scrape, because it had too many others")]
+    /// The registry was busy, which doesn't count against the release.
+    #[error("skipped because the registry has too many scrapes in progress")]
     Skipped,
 }

@@ -1,43 +1,42 @@
-//! The names that exporters give to the metrics. A new exporter is a row here, and a file in
-//! `server/load/tests/scrapes/`.
+//! Metric and label names used by common exporters.
+//!
+//! To support another exporter, add its names here and a sample to `server/load/tests/scrapes/`.
 
 use self::Metric::{Compiler, Cpu, Files, Memory, Outgoing, StartTime, Threads};
 use self::Peer::{Grpc, Http, Redis, Sql};
 
-/// The series of the calls that an instance serves.
+/// A pair of series that describes the requests an instance serves.
 #[derive(Debug)]
 pub struct RequestSeries {
-    /// The counter of the calls.
+    /// Name of the request counter.
     pub count: &'static str,
-    /// The sum of the calls' latencies. It is in seconds, unless the name of the series has another
-    /// unit.
+    /// Name of the latency sum, which is in seconds unless the name specifies another unit.
     pub sum: &'static str,
 }
 
-/// A series that gives the value of a [`Metric`].
+/// A series that supplies a [`Metric`].
 #[derive(Debug)]
 pub(super) struct MetricSeries {
     pub(super) name: &'static str,
     pub(super) metric: Metric,
-    /// Converts a value of the series to the unit of the metric, such as 1e-3 from milliseconds to
-    /// seconds.
+    /// Unit conversion factor, such as 1e-3 for milliseconds to seconds.
     pub(super) factor: f64,
 }
 
-/// A number other than the served calls.
+/// An instance metric other than served requests.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Metric {
-    /// The CPU time of the process, in seconds.
+    /// Process CPU time, in seconds.
     Cpu,
-    /// The time for which a JVM has compiled, in seconds. It is elapsed time, and no part of `Cpu`.
+    /// JVM compilation time, in seconds. This is elapsed time rather than a portion of `Cpu`.
     Compiler,
-    /// The calls that the instance has made.
+    /// Outgoing requests.
     Outgoing(Peer),
-    /// The calls that the instance has made and that have failed.
+    /// Failed outgoing requests.
     Failed(Peer),
-    /// The counter with this index in the plan.
+    /// The plan's `--counter` at this index.
     Named(usize),
-    /// The start of the process, in seconds since 1970.
+    /// Process start time, in seconds since the Unix epoch.
     StartTime,
     /// Open files.
     Files,
@@ -47,9 +46,9 @@ pub enum Metric {
     Memory,
 }
 
-/// The kind of an outgoing call.
+/// The protocol of an outgoing request.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the variants are self-explanatory")]
 pub enum Peer {
     Http,
     Grpc,
@@ -57,13 +56,15 @@ pub enum Peer {
     Sql,
 }
 
-/// The known series of served calls. For each protocol, only the first row that has calls is used,
-/// because an instance can count one call in several of these series.
+/// Recognized request series, in order of preference.
+///
+/// An instance may count the same request in several series, so only the first one with traffic is
+/// used for each protocol.
 #[rustfmt::skip]
 pub(super) static REQUEST_SERIES: [RequestSeries; 13] = [
     // Spring Boot
     served("http_server_requests_seconds_count", "http_server_requests_seconds_sum"),
-    // OpenTelemetry for HTTP; the same for Node.js
+    // OpenTelemetry HTTP, and its Node.js variant
     served("http_server_request_duration_seconds_count", "http_server_request_duration_seconds_sum"),
     served("http_server_request_duration_count", "http_server_request_duration_sum"),
     // OpenTelemetry's older name, which is the default in Python
@@ -82,8 +83,9 @@ pub(super) static REQUEST_SERIES: [RequestSeries; 13] = [
     served("http_request_duration_seconds_count", "http_request_duration_seconds_sum"),
 ];
 
-/// The series of all other metrics. If an instance has several series of one metric, the largest
-/// value is used and not the sum, because the series can count the same calls.
+/// Recognized series for all other metrics.
+///
+/// Series for the same metric may overlap, so the largest value is used rather than their sum.
 #[rustfmt::skip]
 pub(super) static METRICS: &[MetricSeries] = &[
     series("process_cpu_seconds_total", Cpu, 1.0),
@@ -105,8 +107,7 @@ pub(super) static METRICS: &[MetricSeries] = &[
     series("hikaricp_connections_usage_seconds_count", Outgoing(Sql), 1.0),
 ];
 
-/// The names that exporters give to the labels of a call. From each list, the first label that a
-/// series has is used.
+/// Label names for a request's route. In this list and those below, the first label present wins.
 pub(super) const ROUTE: &[&str] = &[
     "uri",
     "http_route",
@@ -149,7 +150,7 @@ impl RequestSeries {
         self.count.contains("rpc_")
     }
 
-    /// The unit of `sum`, in microseconds.
+    /// Returns the number of microseconds per unit of `sum`.
     pub(super) fn unit_micros(&self) -> f64 {
         if self.sum.contains("_milliseconds") {
             1e3
@@ -158,22 +159,22 @@ impl RequestSeries {
         }
     }
 
-    /// Whether both series belong to one histogram, and so have the same labels.
+    /// Returns whether both series belong to one histogram, and therefore share their labels.
     pub(super) fn has_latency_by_status(&self) -> bool {
         self.count.ends_with("_count")
     }
 }
 
 impl Metric {
-    /// The metrics that a leak raises.
+    /// Gauges that can reveal a resource leak.
     pub const GAUGES: [Metric; 3] = [Files, Threads, Memory];
 
-    /// Whether the metric is a counter, whose value only grows.
+    /// Returns whether the metric is a monotonic counter.
     pub fn is_counter(self) -> bool {
         self != StartTime && !Metric::GAUGES.contains(&self)
     }
 
-    /// The names of the series that give this metric.
+    /// Returns the names of the series that supply this metric.
     pub fn series(self) -> impl Iterator<Item = &'static str> {
         METRICS
             .iter()
@@ -181,16 +182,15 @@ impl Metric {
             .map(|series| series.name)
     }
 
-    /// The name of the metric in messages. Failed calls have the same name as all outgoing calls of
-    /// their kind.
+    /// Returns the metric's display name. `Failed` uses the same name as `Outgoing`.
     pub fn noun(self) -> &'static str {
         match self {
             Cpu => "CPU time",
             Compiler => "compile time",
             Outgoing(peer) | Metric::Failed(peer) => match peer {
-                Http => "outgoing HTTP calls",
-                Grpc => "outgoing gRPC calls",
-                Redis => "Redis calls",
+                Http => "outgoing HTTP requests",
+                Grpc => "outgoing gRPC requests",
+                Redis => "Redis commands",
                 Sql => "SQL connections",
             },
             Metric::Named(_) => "counter",
@@ -203,6 +203,6 @@ impl Metric {
 }
 
 impl Peer {
-    /// All kinds.
+    /// All protocols.
     pub const ALL: [Peer; 4] = [Http, Grpc, Redis, Sql];
 }

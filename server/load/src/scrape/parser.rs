@@ -1,6 +1,7 @@
-//! Reads a scrape line by line, and keeps only sums. It skips comments and bad lines.
+//! A streaming parser for the Prometheus text format. It keeps only sums, and skips comments and
+//! malformed lines.
 //!
-//! The published parsers need the whole response, and drop or refuse lines of common exporters.
+//! Existing parsers buffer the whole response, and drop or reject lines that common exporters emit.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -17,42 +18,44 @@ use crate::table::{Row, Sums};
 
 const BYTES_MAX: usize = 16 << 20;
 
-/// The most bytes that are kept of one line. The rest of a longer line is dropped.
+/// Length at which lines are truncated.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// A series whose labels have more bytes is skipped. The limit is not on the whole line, because a
-/// line grows with its value. A series would then vanish one day, and the counter would seem to
-/// fall.
+/// Maximum size of a series' labels. Larger series are skipped.
+///
+/// The limit excludes the value, which gets longer over time. Including it could make a series
+/// suddenly disappear, which would look like a counter reset.
 const LABELS_BYTES_MAX: usize = 15 << 10;
 
-/// The most routes that are kept for each protocol. A route that is first seen with a 404 is
-/// admitted only up to half of this number, because scanners request any number of such routes.
+/// Maximum number of routes kept per protocol.
+///
+/// Scanners can request any number of paths, so routes first seen with a 404 are only admitted up
+/// to half this limit.
 pub const ROUTES_MAX: usize = 100;
 
-/// A larger value is a bad value. No real counter is larger, and the limit keeps all sums finite.
+/// Largest valid sample value. Real counters never reach it, and it keeps sums finite.
 const VALUE_MAX: f64 = 1e19;
 
-/// The counters of the plan are told apart by their index, so their keys need no name of a series.
+/// Placeholder series name for the plan's counters, which are identified by index.
 const NO_SERIES_NAME: &str = "";
 
-/// The state of one scrape.
+/// Incrementally parses one scrape response.
 #[derive(Debug, Default)]
 pub struct Parser {
     probes: Vec<String>,
     counters: Vec<Selector>,
     bytes: usize,
-    /// The start of a line that has not ended.
+    /// The incomplete line left over from the previous chunk.
     line: Vec<u8>,
-    /// The calls by the index of their row in `REQUEST_SERIES`.
+    /// Served requests, keyed by index into `REQUEST_SERIES`.
     served: BTreeMap<usize, Scrape>,
-    /// The sum of each metric, by the name of its series. Different series of one metric can count
-    /// the same calls, so they are kept apart.
+    /// Sums by metric and series name. Series are kept separate because they may overlap.
     metrics: BTreeMap<(Metric, &'static str), f64>,
     invalid_values: BTreeMap<SumKey, u32>,
 }
 
 impl Parser {
-    /// `probes` are the paths of the instance's health checks and metrics.
+    /// Creates a parser that ignores requests to `probes`, the instance's health and metrics paths.
     pub fn new(probes: Vec<String>, counters: Vec<Selector>) -> Parser {
         Parser {
             probes,
@@ -61,10 +64,11 @@ impl Parser {
         }
     }
 
-    /// Reads the next part of the response.
+    /// Parses the next chunk of the response.
     ///
     /// # Errors
-    /// The response is too long.
+    ///
+    /// Returns an error if the response exceeds 16 MiB.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), ScrapeError> {
         self.bytes += bytes.len();
         if self.bytes > BYTES_MAX {
@@ -83,10 +87,11 @@ impl Parser {
         Ok(())
     }
 
-    /// Ends the response.
+    /// Parses any remaining input and returns the result.
     ///
     /// # Errors
-    /// The response had no known series with a valid value.
+    ///
+    /// Returns an error if no recognized series had a valid value.
     pub fn finish(mut self) -> Result<Scrape, ScrapeError> {
         let line = mem::take(&mut self.line);
         self.read_line(&line);
@@ -94,8 +99,8 @@ impl Parser {
         let rows = self.served.into_values().filter(|row| row.served.is_some());
         let (grpc, http): (Vec<_>, _) =
             rows.partition(|row| row.served.is_some_and(RequestSeries::is_grpc));
-        // Each protocol uses its first row that has calls, or else its first row: `false` is less
-        // than `true`, and `min_by_key` returns the first of equal items.
+        // For each protocol, pick the first series with traffic, or the first series if none has
+        // any. This works because `false < true` and `min_by_key` returns the first minimum.
         let selected = [http, grpc].map(|rows| {
             rows.into_iter()
                 .min_by_key(|row| row.requests.requests() == 0)
@@ -118,12 +123,11 @@ impl Parser {
     }
 
     fn read_line(&mut self, line: &[u8]) {
-        // Invalid UTF-8 is replaced, not refused, because the calls of a path with such bytes must
-        // still count.
+        // Decode lossily so that requests for paths with invalid UTF-8 are still counted.
         let line = String::from_utf8_lossy(line);
         let (name, rest) = split_name(line.trim_ascii_start());
 
-        // The labels and the value are parsed only for the few lines with a known name.
+        // Parse labels and values lazily, since few lines have a recognized name.
         let sample = || {
             let (labels, after) = Labels::parse(rest)?;
             let value = after.split_ascii_whitespace().next();
@@ -152,7 +156,7 @@ impl Parser {
             if self.counters[index].name == name
                 && let Some((labels, value)) = sample()
             {
-                // A series with other labels adds 0, so that the counter is still known to exist.
+                // Add 0 if the labels don't match, to record that the counter exists.
                 let matches = self.counters[index].matches(&labels);
                 let value = if matches { value } else { Some(0.0) };
                 self.add(Metric::Named(index), NO_SERIES_NAME, value);
@@ -160,8 +164,7 @@ impl Parser {
         }
     }
 
-    /// Adds a value to the sum of a metric. `None` stands for an invalid value, which is counted in
-    /// `invalid_values`.
+    /// Adds `value` to a metric's sum, or records an invalid value if it's `None`.
     fn add(&mut self, metric: Metric, name: &'static str, value: Option<f64>) {
         match value {
             Some(value) => *self.metrics.entry((metric, name)).or_default() += value,
@@ -184,7 +187,7 @@ impl Parser {
         self.add(metric, name, value);
         if let Metric::Outgoing(peer) = metric {
             let has_failed = match peer {
-                // A call without a response has no status, or a word in its place.
+                // Requests that got no response have a missing or unrecognized status.
                 Peer::Http | Peer::Grpc => {
                     status(labels).is_none_or(|status| status.outcome() == Outcome::Failure)
                 }
@@ -212,14 +215,14 @@ impl Parser {
         let status = match known_status {
             Some(status) => status,
             None if has_label(STATUS) || has_label(&["error_type"]) => Status::ERROR,
-            // A series without a status is skipped, because each of its calls would look like a
-            // success. The exception is a sum of latencies that never has statuses.
+            // Skip series without a status label, in which every request would look successful.
+            // Standalone latency sums are exempt because they never have one.
             None if is_count || series.has_latency_by_status() => return,
             None => Status::OK,
         };
 
-        // The series is accepted only once it has a known status. Otherwise it may use the label of
-        // the status for something else.
+        // Require at least one recognized status, in case the series uses the label for something
+        // else.
         if known_status.is_some() && is_count && value.is_some() {
             scrape.served.get_or_insert(series);
         }
@@ -247,7 +250,7 @@ impl Parser {
                 .entry(SumKey::Route(route.clone()))
                 .or_default() += 1;
         }
-        // A bad value still takes the room of its route, so that `invalid_values` is bounded too.
+        // Invalid values still count toward the route limit, which also bounds `invalid_values`.
         let value = value.unwrap_or_default();
         let sums = if is_count {
             Sums {
@@ -279,7 +282,7 @@ fn status(labels: &Labels<'_>) -> Option<Status> {
         .or_else(|| Status::from_label(label))
 }
 
-/// The name of the method. `None` for a probe.
+/// Returns the method name for a series, or `None` if it describes probes.
 fn route(labels: &Labels<'_>, probes: &[String]) -> Option<String> {
     let path = match (
         labels.first(&["grpc_service"]),

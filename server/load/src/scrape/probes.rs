@@ -1,4 +1,4 @@
-//! Tells the calls of users from health checks and scrapes.
+//! Separates real traffic from probes, meaning health checks and metrics scrapes.
 
 use std::cmp::Reverse;
 
@@ -22,14 +22,14 @@ const PATHS: [&str; 11] = [
 ];
 const PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
 
-/// The probes that one instance may get in a second on the routes that can hide probes: `/` and
-/// "other".
+/// Assumed maximum probe rate per instance on `/` and "other", where probes can't be identified.
 const UNATTRIBUTED_PER_SECOND: f64 = 2.0;
-/// The probes that one instance may get in a second on all other routes.
+/// Assumed maximum probe rate per instance on all remaining routes.
 const ATTRIBUTED_PER_SECOND: f64 = 0.2;
 
-/// Whether a route is that of a health check or a scrape. `probe_paths` has the paths that the instance
-/// names. `/` never counts, because users call that route too.
+/// Returns whether `route` is a well-known probe path or one of the instance's `probe_paths`.
+///
+/// `/` never matches, because it also receives real traffic.
 pub(super) fn is_probe(route: &str, probe_paths: &[String]) -> bool {
     let matches = |route: &str| {
         PATHS.contains(&route)
@@ -39,7 +39,8 @@ pub(super) fn is_probe(route: &str, probe_paths: &[String]) -> bool {
     matches(route) || !route.starts_with('/') && matches(&guess_path(route))
 }
 
-/// Some exporters give no path, but a name such as `shop.views.health` or `HealthHandler`.
+/// Guesses the path for a handler name such as `shop.views.health` or `HealthHandler`, which some
+/// exporters report instead of a path.
 fn guess_path(name: &str) -> String {
     let name = name.rsplit('.').next().unwrap_or(name).to_ascii_lowercase();
     format!(
@@ -48,15 +49,16 @@ fn guess_path(name: &str) -> String {
     )
 }
 
-/// Whether most of these calls may be probes that have no route of their own. `seconds` is the sum
-/// over the instances.
+/// Returns whether unidentified probes could account for most of `requests`.
+///
+/// `seconds` is the time covered by the scrapes, summed over all instances.
 pub fn may_be_mostly_probes(requests: &Table, seconds: f64) -> bool {
     let unattributed = unattributed(requests);
     unattributed > requests.requests() as f64 / 2.0
         && !significantly_exceeds(unattributed, UNATTRIBUTED_PER_SECOND * seconds)
 }
 
-/// The number of calls that probes do not explain. 0 unless that is beyond chance.
+/// Returns the number of requests beyond the expected probes, or 0 if the excess isn't significant.
 pub fn unexplained(requests: &Table, seconds: f64) -> f64 {
     let unattributed = unattributed(requests);
     let both = [
@@ -74,7 +76,7 @@ pub fn unexplained(requests: &Table, seconds: f64) -> f64 {
         .sum()
 }
 
-/// The three most frequent routes, such as "GET /cart (12), other (3)".
+/// Formats up to three of the busiest routes, such as "GET /cart (12), other (3)".
 pub fn busiest(requests: &Table) -> String {
     let mut routes: Vec<_> = requests
         .methods()

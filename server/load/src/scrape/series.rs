@@ -1,4 +1,4 @@
-//! The name and the labels of a series, in Prometheus's text format 0.0.4.
+//! Parses series names and labels in the Prometheus text format, version 0.0.4.
 
 use trimtab_proto::v1::{CounterDirection, CounterRule};
 use trimtab_registry::printable::is_printable;
@@ -7,23 +7,22 @@ use trimtab_registry::rejection::Invalid;
 const SELECTORS_MAX: usize = 8;
 const SELECTOR_BYTES_MAX: usize = 256;
 
-/// Names and values. The values keep their escapes.
+/// Label name-value pairs. Values are left escaped.
 #[derive(Debug, Default)]
 pub(super) struct Labels<'a>(Vec<(&'a str, &'a str)>);
 
-/// Selects the series of one name that have some labels, and says which change is bad:
-/// `must-not-rise=orders_total{result="declined"}`.
+/// A parsed `--counter`, such as `must-not-rise=orders_total{result="declined"}`.
 #[derive(Clone, Debug)]
 pub struct Selector {
-    /// The name and the labels, as they were written.
+    /// The metric name and labels, as written.
     pub series: String,
-    /// Whether fewer are worse, as for paid orders. Otherwise more are worse.
+    /// Whether a regression is a decrease, as with paid orders, rather than an increase.
     pub must_not_fall: bool,
     pub(super) name: String,
     labels: Vec<(String, String)>,
 }
 
-/// Splits a text after the name of a metric or a label. The name may be empty.
+/// Splits `text` into a leading metric or label name, which may be empty, and the remainder.
 pub(super) fn split_name(text: &str) -> (&str, &str) {
     let end = text
         .bytes()
@@ -32,7 +31,7 @@ pub(super) fn split_name(text: &str) -> (&str, &str) {
 }
 
 impl<'a> Labels<'a> {
-    /// Reads the labels at the start of a text, if it has any. Also returns the rest.
+    /// Parses an optional leading label set, and returns it with the remaining text.
     pub(super) fn parse(text: &'a str) -> Option<(Labels<'a>, &'a str)> {
         let mut labels = Labels::default();
         let Some(mut rest) = text.trim_ascii_start().strip_prefix('{') else {
@@ -63,7 +62,7 @@ impl<'a> Labels<'a> {
         }
     }
 
-    /// The value of the first of these labels that is not empty.
+    /// Returns the first non-empty value among the labels in `names`.
     pub(super) fn first(&self, names: &[&str]) -> Option<&'a str> {
         let get = |wanted: &&str| {
             self.0
@@ -75,17 +74,18 @@ impl<'a> Labels<'a> {
 }
 
 impl Selector {
-    /// Reads the counters of a plan.
+    /// Parses a plan's counters.
     ///
     /// # Errors
-    /// More than 8, or one is not valid or has more than 256 bytes.
+    ///
+    /// Returns an error if there are more than 8, or if one is malformed or exceeds 256 bytes.
     pub fn parse_all(texts: &[String]) -> Result<Vec<Selector>, Invalid> {
         if texts.len() > SELECTORS_MAX {
             return Err(Invalid::new("counters", texts.len(), "must be at most 8"));
         }
 
-        let rule = "must be must-not-rise= or must-not-fall=, and then NAME or \
-                    NAME{LABEL=\"VALUE\",...}, in at most 256 bytes";
+        let rule = "must be must-not-rise= or must-not-fall= followed by NAME or \
+             NAME{LABEL=\"VALUE\",...}, up to 256 bytes in total";
         texts
             .iter()
             .map(|text| Selector::parse(text).ok_or_else(|| Invalid::new("counter", text, rule)))

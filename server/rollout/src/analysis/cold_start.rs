@@ -1,7 +1,7 @@
-//! Leaves out the first few failures of an instance, because a start is not the release.
+//! Excludes an instance's first few errors, which are often caused by a cold start.
 //!
-//! An instance starts when it gets its first call in a rollout, and when it is ready again. Its
-//! connections to other services are often not open then. Its first success ends the start.
+//! An instance may not have connected to its dependencies yet when it first receives traffic or
+//! becomes ready again. It's considered cold until its first successful request.
 
 use std::collections::BTreeMap;
 
@@ -11,27 +11,27 @@ use trimtab_registry::instance::Instance;
 use crate::interval::Sample;
 use crate::statistics::tally::SEGMENTS_MAX;
 
-/// An instance may fail so many of its first calls.
+/// Maximum number of errors excluded per cold start.
 const FAILURES_PER_INSTANCE: u64 = 3;
 
-/// The most failures that are left out for all instances of a release, in the whole rollout.
+/// Maximum number of errors excluded per release over the whole rollout.
 const FAILURES_MAX: u64 = 30;
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ColdStarts {
-    /// The failures that were left out.
+    /// Errors excluded so far.
     #[prost(uint64, tag = "1")]
     pub(crate) failures: u64,
-    /// The calls since the last failure that was left out.
+    /// Requests since the last excluded error.
     #[prost(uint64, tag = "2")]
     pub(crate) later_requests: u64,
-    /// How many more failures are left out for each instance that has had a call.
+    /// Remaining error allowance for each instance that has received traffic.
     #[prost(btree_map = "string, uint64", tag = "3")]
     allowances: BTreeMap<String, u64>,
 }
 
 impl ColdStarts {
-    /// Adds an interval, and removes the failures of cold starts from it.
+    /// Removes cold-start errors from an interval's sample.
     pub(crate) fn remove_failures(&mut self, sample: &mut Sample, ready: &[&Instance]) {
         self.allowances
             .retain(|id, _| ready.iter().any(|ready| ready.id().as_str() == id));
@@ -49,7 +49,7 @@ impl ColdStarts {
                 .errors
                 .min(*allowance)
                 .min(FAILURES_MAX.saturating_sub(self.failures));
-            // The first success ends the start of an instance, so its later failures count.
+            // The first success ends the cold start, and all later errors count.
             *allowance = if load.successes() > 0 {
                 0
             } else {

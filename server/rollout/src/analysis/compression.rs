@@ -1,4 +1,4 @@
-//! Finds the methods whose responses the canary has begun to compress.
+//! Detects methods whose responses the canary compresses but the control doesn't.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,12 @@ use trimtab_load::methods::METHODS_MAX;
 use crate::interval::Sample;
 use crate::sides::{Side, Sides};
 
-/// For each release: the methods that have had a compressed response.
+/// The methods for which each release has returned a compressed response.
 #[derive(Debug, Default)]
 pub(super) struct Compression(Sides<BTreeSet<String>>);
 
 impl Compression {
-    /// Adds an interval. Returns the methods that only the canary compresses.
+    /// Records an interval and returns the methods that only the canary compresses.
     pub(super) fn add(&mut self, interval: &Sides<Sample>) -> Vec<String> {
         for side in Side::BOTH {
             for (sample_key, _) in interval[side].samples.rows() {

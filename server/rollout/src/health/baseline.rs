@@ -1,4 +1,4 @@
-//! How a service behaved before its rollout could have harmed it.
+//! A service's error rate and latency before the rollout could affect them.
 
 use std::collections::BTreeMap;
 
@@ -13,38 +13,39 @@ use crate::settings::Settings;
 use crate::statistics::tally::Tally;
 use crate::step::SETTLING;
 
-/// A baseline needs so many calls, and [`SETTLING`] intervals. A shorter time would miss slow
-/// calls, such as long polls.
+/// Minimum number of requests for a baseline. They must also span [`SETTLING`] intervals, to
+/// capture slow requests such as long polls.
 pub(crate) const REQUESTS_MIN: f64 = 300.0;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Baseline {
-    /// The part of the calls that fail.
+    /// Error rate, from 0 to 1.
     #[prost(double, optional, tag = "1")]
     pub(super) error_rate: Option<f64>,
     /// The mean latency, in milliseconds.
     #[prost(double, optional, tag = "2")]
     pub(super) latency: Option<f64>,
-    /// The failures among the first calls to the control.
+    /// Errors in the initial sample, which is the control's traffic early in the rollout.
     #[prost(message, required, tag = "3")]
     initial_failures: Tally,
-    /// The latency of each method in the first calls.
+    /// Per-method latency in the initial sample.
     #[prost(btree_map = "string, message", tag = "4")]
     mix: BTreeMap<String, Tally>,
-    /// The intervals that the first calls have taken.
+    /// Intervals covered by the initial sample.
     #[prost(uint32, tag = "5")]
     initial_intervals: u32,
-    /// The calls without a success among the first calls.
+    /// Unsuccessful requests in the initial sample.
     #[prost(message, required, tag = "6")]
     initial_unsuccessful: Tally,
-    /// The part of the calls that failed in the median minute before the rollout.
+    /// Median error rate before the rollout.
     #[prost(double, tag = "7")]
     median_error_rate: f64,
 }
 
 impl Baseline {
-    /// Takes the median of the minutes before the rollout, which come newest first. If the newest
-    /// minute was worse, it takes that one, so that a repair can ship during an outage.
+    /// Computes a baseline from the median of the pre-rollout `minutes`, given newest first.
+    ///
+    /// If the newest minute was worse, it's used instead, so that a fix can ship during an outage.
     pub(super) fn from_history(
         minutes: &[Summary],
         interval_seconds: u32,
@@ -83,9 +84,10 @@ impl Baseline {
         }
     }
 
-    /// Adds calls to the control from the first steps, until there are enough of them. These first
-    /// calls give the mix of methods. They also give the failure rate and the latency, if the time
-    /// before the rollout had too few calls for that.
+    /// Adds control traffic to the initial sample until the sample is large enough.
+    ///
+    /// The sample determines the request mix. It also supplies the error rate and latency if there
+    /// was too little traffic before the rollout.
     pub(super) fn add_initial_requests(
         &mut self,
         intervals: u32,
@@ -112,11 +114,11 @@ impl Baseline {
         }
     }
 
-    /// Takes the failure rate of the last minutes, if the baseline was that of an outage. Returns
-    /// whether it did.
+    /// Lowers a baseline error rate that was recorded during an outage, once the recent `minutes`
+    /// show recovery. Returns whether the baseline changed.
     ///
-    /// Errors from load vanish while both releases run, and return when one has all calls. So until
-    /// the canary `has_all_requests`, the baseline does not fall below the usual rate.
+    /// Overload errors disappear while both releases share the traffic, and return afterward. The
+    /// baseline therefore can't drop below the pre-rollout median until `has_all_requests` is set.
     pub(super) fn discard_outage(
         &mut self,
         minutes: Tally,
@@ -141,19 +143,21 @@ impl Baseline {
         has_recovered
     }
 
-    /// The latency of some calls, as if they had the mix of methods of the control's first calls.
-    /// So more calls of a slow method do not make the service look slower. If those first calls
-    /// were slower than the baseline, as a few long exports make them, they are scaled down to it.
+    /// Returns the latency in `table`, normalized to the initial sample's request mix.
+    ///
+    /// This keeps extra traffic to a slow method from looking like a regression. If the initial
+    /// sample was slower than the baseline, say because of a few long exports, it's scaled to
+    /// match.
     pub(super) fn weighted_latency(&self, table: &Table, settings: &Settings) -> Tally {
         let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
-        // A bake at a large share has no first calls, and so no mix by which to weight the methods.
+        // A bake that starts at a large share has no initial sample to normalize against.
         if self.mix.is_empty() {
             return methods.map(|(_, latency)| latency).sum();
         }
 
         let first = self.mix_latency();
         let baseline = first.map(|first| first.min(self.latency.unwrap_or(first)));
-        // A call of a method that is usually twice as slow as the baseline counts as two calls.
+        // If a method normally takes twice the baseline latency, each request counts as two.
         let weighted = methods.filter_map(|(method, latency)| {
             let weight = self.mix.get(method)?.mean()? / baseline?;
             Some(Tally::new(latency.total, weight * latency.requests))
@@ -161,7 +165,7 @@ impl Baseline {
         weighted.sum()
     }
 
-    /// The part of the calls that usually gets a redirect or a client error.
+    /// Returns the service's normal rate of redirects and client errors.
     pub(super) fn client_faults(&self) -> f64 {
         let [unsuccessful, error_rate] = [self.initial_unsuccessful, self.initial_failures]
             .map(|tally| tally.mean().unwrap_or(0.0));
@@ -177,7 +181,7 @@ impl Baseline {
     }
 }
 
-/// The milliseconds of each method's successful calls, as far as they are known.
+/// Returns the latency of successful requests in milliseconds, for each method that reports it.
 fn latencies(table: &Table) -> impl Iterator<Item = (&str, Tally)> {
     table.methods().filter_map(|(method, rows)| {
         let sums: Sums = rows.iter().filter(|row| row.is_success()).sum();

@@ -1,4 +1,4 @@
-//! Finds out whether the control is the worse release. The rollout must then not give it calls.
+//! Detects when the control is the worse release, so that traffic isn't shifted back to it.
 
 use prost::Message;
 use trimtab_load::rate::ALPHA;
@@ -11,18 +11,19 @@ use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::{MINUTE, SETTLING};
 
-/// The control's calls without a success, against those of the canary.
+/// Threshold for the control's non-success rate, relative to the canary's.
 const CONTROL_FAULT_THRESHOLD: Threshold = Threshold::new(1.5, 0.01);
 
-/// A canary's wrong responses outweigh the control's calls without a success only up to this
-/// fraction. The canary may have removed a trait on purpose, and that must not cause a rollback to
-/// a control that fails many calls.
+/// Highest control fault rate that the canary's missing response features can outweigh.
+///
+/// The canary may have removed a feature on purpose, which must not trigger a rollback to a control
+/// with a high error rate.
 const OUTWEIGHED_FAULT_RATE_MAX: f64 = 0.05;
 
-/// All calls without a success after a step back, against those before it.
+/// Threshold for the service's non-success rate after a step back, relative to the rate before it.
 const STEP_BACK_FAULT_THRESHOLD: Threshold = Threshold::new(1.25, 0.01);
 
-/// The levels of Fisher's test at which a step back is not made, and at which it is undone.
+/// Significance levels (Fisher's test) for blocking a step back and for undoing one.
 const BLOCK_STEP_BACK_ALPHA: f64 = 0.2;
 const UNDO_STEP_BACK_ALPHA: f64 = 0.01;
 
@@ -35,27 +36,29 @@ pub(super) struct Unsuccessful {
     control: f64,
 }
 
-/// The calls of both releases in some intervals.
+/// A comparison of the two releases over several intervals.
 #[derive(Clone, Copy)]
 struct ReleaseComparison {
-    /// The part of the calls without a success.
+    /// Fraction of requests that were unsuccessful.
     unsuccessful: Sides<f64>,
-    /// The fraction of the calls without a success, less the redirects and client errors that the
-    /// service has always had. `None` if the release had no call.
+    /// The non-success rate minus the service's normal redirects and client errors, or `None` if
+    /// the release had no traffic.
     impact: Sides<Option<f64>>,
-    /// The probability that an equal control would look so bad.
+    /// The p-value for the control being worse.
     p_value: f64,
 }
 
 impl Health {
-    /// Finds how the control is worse than the canary, if it is.
+    /// Returns a finding if the control is worse than the canary.
     ///
-    /// If the `is_canary_failing`, the control's latency does not count, because a slow answer is better
-    /// than an error.
+    /// When both releases have problems, they're weighed against each other:
     ///
-    /// The canary's `bad_response_rate` may be errors with the status 200. So a few errors of the
-    /// control do not count if the canary has more wrong responses. In the same way, the control's
-    /// `loss` of a trait counts only if it harms more calls than the canary does.
+    /// - The control's latency is ignored if `is_canary_failing`, since a slow response beats an
+    ///   error.
+    /// - A low control error rate is ignored if the canary's `bad_response_rate` is higher, since
+    ///   those responses may be errors returned with status 200.
+    /// - The control's feature `loss` only counts if it affects more requests than the canary's
+    ///   problems do.
     pub(crate) fn worse_control(
         &self,
         context: &Context<'_>,
@@ -87,8 +90,9 @@ impl Health {
         problem.or_else(|| self.step_back_regression(context))
     }
 
-    /// Checks whether the control was far slower than both its baseline and the canary for a whole
-    /// minute. An idle control needs some time to warm up.
+    /// Checks whether the control is far slower than both the baseline and the canary.
+    ///
+    /// The slowdown must last a full minute, because an idle control needs time to warm up.
     fn slow_control(&self) -> Option<Control> {
         let latency = self
             .last_minute()?
@@ -103,11 +107,12 @@ impl Health {
         (latency.control > threshold && is_sustained).then_some(Control::Slow { ms: latency })
     }
 
-    /// Checks whether the step back itself has made more calls fail. The canary may have too few
-    /// calls now to show that it is the better release.
+    /// Checks whether stepping back increased the rate of unsuccessful requests.
+    ///
+    /// A direct comparison can miss this, since the canary may now receive very little traffic.
     fn step_back_regression(&self, context: &Context<'_>) -> Option<Control> {
         let before = self.state.before_step_back?;
-        // A shorter time is not compared, because faults can come in bursts.
+        // Wait for a full minute of data, because errors can be bursty.
         if context.clock.seen < MINUTE {
             return None;
         }
@@ -117,8 +122,8 @@ impl Health {
             periods.map(|period| period.unsuccessful[side].all).sum()
         });
 
-        // Fewer calls cannot have made the canary worse. If its fault has grown by itself, an undo
-        // would do harm. So the canary counts with at most the rate from before the step back.
+        // Cap the canary's rate at its level before the step back. Less traffic can't have made it
+        // worse, so a deteriorating canary is no reason to undo the step back.
         let rate_before = before.mean()?;
         let Tally { total, requests } = last_minute.canary;
         let counted = last_minute.control + Tally::new(total.min(rate_before * requests), requests);
@@ -133,13 +138,14 @@ impl Health {
         })
     }
 
-    /// Finds out whether the control has clearly more calls without a success than the canary, and
-    /// stores that in the state. The finding is cleared only after a whole minute within the
-    /// threshold. If the control has no calls, its last known rate counts.
+    /// Records whether the control's non-success rate is significantly higher than the canary's.
+    ///
+    /// The finding only clears after a full minute within the threshold. A control without traffic
+    /// keeps its last known rate.
     pub(super) fn compare_control(&mut self, context: &Context<'_>) {
-        // Refusing a step back needs less proof than making one, so the weaker level
-        // `BLOCK_STEP_BACK_ALPHA` applies while a step back may be near. It does not apply during a
-        // step back, where chance would often undo a step back that was right.
+        // Blocking a step back takes less evidence than making one, so use the looser
+        // `BLOCK_STEP_BACK_ALPHA` when one may be imminent. Don't use it afterward, when noise
+        // would often undo a correct step back.
         let can_step_back = context.rollout.stepped_back_from.is_none()
             && self.assess_recent(context).classification > Classification::Skipped;
 
@@ -169,7 +175,7 @@ impl Health {
         }
     }
 
-    /// Compares the releases in the last `count` intervals.
+    /// Compares the releases over the last `count` intervals.
     fn compare_sides(&self, count: u32) -> ReleaseComparison {
         let periods = self.window.last(count);
         let all: Sides<Breakdown> = Sides::from_fn(|side| {
@@ -181,8 +187,8 @@ impl Health {
         let failed: Sides<Breakdown> =
             Sides::from_fn(|side| periods.clone().map(|period| &period.failed[side]).sum());
 
-        // The control is compared without its worst part. Otherwise one bad machine would make the
-        // control look worse, and protect a bad canary from its rollback.
+        // Exclude the control's worst segment, so that one bad machine can't block the rollback of
+        // a bad canary.
         let [unsuccessful, failed] = [&all, &failed]
             .map(|sides| Sides::new(sides.canary.all, sides.control.without_worst()));
         let p_value = |sides: Sides<Tally>| {

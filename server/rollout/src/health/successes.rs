@@ -1,7 +1,7 @@
-//! Finds the client errors and redirects that have taken the place of successful calls.
+//! Detects when successful responses are replaced by client errors or redirects.
 //!
-//! Visitors cause most client errors. So these count against the service only while it has less
-//! than half of its usual successes.
+//! Most client errors are caused by end users, so they only count against the service while
+//! successful traffic is below half its normal level.
 
 use prost::Message;
 use trimtab_load::rate::Fault;
@@ -15,26 +15,27 @@ use crate::sides::Side;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, LONG_WINDOW};
 
-/// A smaller number of successes can halve by chance. So a quiet service is judged by as many
-/// intervals as usually have this many successes.
+/// Minimum number of expected successes in a comparison, since smaller counts can halve by chance.
+/// Low-traffic services are averaged over enough intervals to reach it.
 const EXPECTED_MIN: f64 = 10.0;
 
-/// The successes of a service for each interval. The `requests` of these tallies are not calls, but
-/// the number of intervals that had a call.
+/// Successful requests per interval.
+///
+/// In these tallies, the `requests` field counts intervals with traffic rather than requests.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Successes {
-    /// The successes of the last minutes.
+    /// Moving average over the last few minutes.
     #[prost(message, required, tag = "1")]
     baseline: Tally,
     #[prost(message, required, tag = "2")]
     baseline_client_errors: Tally,
-    /// The successes of the last interval, or of as many as usually have [`EXPECTED_MIN`].
+    /// The last interval, or an average over enough intervals to expect [`EXPECTED_MIN`] successes.
     #[prost(message, required, tag = "3")]
     recent: Tally,
 }
 
 impl Successes {
-    /// Takes these minutes as the usual ones.
+    /// Initializes the baseline from per-minute history.
     pub(super) fn from_history(minutes: &[Summary], interval_seconds: u32) -> Self {
         let all: Summary = minutes.iter().copied().sum();
         let requests = all.failures.requests as f64;
@@ -42,7 +43,7 @@ impl Successes {
             return Self::default();
         }
 
-        // If calls arrive independently, this is their mean in an interval that has any.
+        // Compute the mean request count of a non-empty interval, assuming Poisson arrivals.
         let mean = requests / all.seconds * f64::from(interval_seconds);
         let per_interval = mean / (1.0 - (-mean).exp());
         let baseline =
@@ -56,7 +57,7 @@ impl Successes {
         }
     }
 
-    /// Adds an interval, and returns its client errors that count as failures.
+    /// Records an interval, and returns how many of its client errors to count as failures.
     pub(super) fn add(
         &mut self,
         context: &Context<'_>,
@@ -82,7 +83,8 @@ impl Successes {
         let have_halved = self.recent.mean() < Some(baseline / 2.0);
         let extra_errors = client_errors - self.baseline_client_errors.mean().unwrap_or(0.0);
 
-        // A bake that can't step back must not get used to the errors, and then pass.
+        // Freeze the baseline during such errors, or a bake that can't step back would come to
+        // treat them as normal and pass.
         let are_replaced_by_errors = have_halved && extra_errors > baseline / 4.0;
         if !(are_replaced_by_errors && context.step.relies_on_baseline) {
             self.baseline = self.baseline * DECAY + Tally::new(successes, 1.0);

@@ -1,6 +1,5 @@
 //! Messages about failed and unsuccessful requests.
 
-use trimtab_load::rate::Fault;
 use trimtab_proto::requests::{Status, method};
 use trimtab_registry::plural::pluralize;
 
@@ -20,17 +19,14 @@ impl MessageFormatter<'_> {
             } => {
                 let [count, rate, other, threshold] = format_rates(rates);
                 let when = if *is_last_minute {
-                    "most recently"
+                    " in the latest window"
                 } else {
-                    "in this step"
-                };
-                let (verb, other) = match fault {
-                    Fault::Failure => ("failed", other),
-                    Fault::Unsuccessful => ("had no success in", format!("in {other}")),
+                    ""
                 };
                 format!(
-                    "{name} {verb} {count} calls {when} ({rate}), and {control} {other}. The \
-                     threshold is {threshold}"
+                    "{name} has {} of {rate} ({count} requests{when}), compared with {other} for \
+                     {control} (threshold: {threshold})",
+                    fault.rate_phrase(),
                 )
             }
             Errors::InMethod {
@@ -40,13 +36,13 @@ impl MessageFormatter<'_> {
             } => {
                 let [count, rate, other, threshold] = format_rates(rates);
                 let verb = match status {
-                    Some(status) if *status < Status::ERROR => format!("answers {status}"),
-                    Some(status) => format!("fails with \"{status}\""),
-                    None => "has no success".to_owned(),
+                    Some(status) if *status < Status::ERROR => format!("returned {status} for"),
+                    Some(status) => format!("failed with \"{status}\" on"),
+                    None => "was unsuccessful on".to_owned(),
                 };
                 format!(
-                    "`{method}` of {name} {verb} for {rate} of its calls ({count}), and \
-                     {control} for {other}. The threshold is {threshold}"
+                    "{name} {verb} {rate} of `{method}` requests ({count}), compared with \
+                     {other} for {control} (threshold: {threshold})"
                 )
             }
             Errors::InInstance {
@@ -61,9 +57,9 @@ impl MessageFormatter<'_> {
                     zone => format!(" in zone {zone}"),
                 };
                 format!(
-                    "instance {instance} of {name}{zone} {} {} of its calls, and the other \
-                     instances {}",
-                    fault.verb(),
+                    "instance {instance} of {name}{zone} has {} of {}, compared with {} for the \
+                     other instances",
+                    fault.rate_phrase(),
                     percent(*own),
                     percent(*others),
                 )
@@ -75,25 +71,26 @@ impl MessageFormatter<'_> {
                         method::OTHER => status.clone(),
                         method => format!("{status} for {method}"),
                     });
-                format!("most frequent: {}", Vec::from_iter(listed).join(", "))
+                format!("most common: {}", Vec::from_iter(listed).join(", "))
             }
             Errors::WithEarlierSteps(all) => format!(
-                "with the earlier steps, the proof has {} calls",
+                "including earlier steps: {} requests",
                 fraction(*all)
             ),
             Errors::Unreachable(requests) => format!(
-                "{} could use none of its instances",
-                pluralize(requests, "call")
+                "{} couldn't reach any canary instance",
+                pluralize(requests, "request")
             ),
-            Errors::TopCaller(identity) => format!("the caller that reported most is {identity}"),
+            Errors::TopCaller(identity) => format!("top reporting caller: {identity}"),
             Errors::Elevated { fault, counts } => format!(
-                "{name} {} {} calls, and {control} {}",
-                fault.verb(),
+                "{name} has {} of {} ({} requests), compared with {} for {control}",
+                fault.rate_phrase(),
+                percent(counts.canary.mean().unwrap_or(0.0)),
                 fraction(counts.canary),
                 fraction(counts.control)
             ),
             Errors::AboveBakeLimit { rates, limit } => format!(
-                "{}. The bake allows {}",
+                "{} (bake limit: {})",
                 self.error_rates(*rates),
                 percent(*limit)
             ),
@@ -102,7 +99,7 @@ impl MessageFormatter<'_> {
                 upper_bound,
                 limit,
             } => format!(
-                "{}. Its true rate may be {}, and the bake waits until that is below {}",
+                "{}. The true rate could be as high as {}; the bake passes once that is below {}",
                 self.error_rates(*rates),
                 percent(*upper_bound),
                 percent(*limit),
@@ -111,31 +108,32 @@ impl MessageFormatter<'_> {
                 let bound = 100.0 * failures.upper_bound().min(1.0);
                 let decimals = usize::from(bound < 5.0);
                 format!(
-                    "{} calls failed, so the true rate may be up to {bound:.decimals$}%",
+                    "{} requests failed, so the true error rate could be as high as \
+                     {bound:.decimals$}%",
                     fraction(*failures)
                 )
             }
             Errors::WithinThresholdWithout(segment) => {
-                format!("it is within the threshold {}", without(*segment))
+                format!("the rate is within the threshold {}", without(*segment))
             }
             Errors::OutlierExcluded(segment) => {
                 format!("the release is evaluated {}", without(*segment))
             }
-            Errors::WithinNoise => "chance can explain that it is beyond the threshold".into(),
+            Errors::WithinNoise => "the rate is above the threshold, but not significantly".into(),
             Errors::ColdStartsExcluded(failures) => format!(
-                "the judge leaves out {} among the first calls of new instances",
-                pluralize(failures, "failure")
+                "the analysis excluded {}",
+                pluralize(failures, "cold-start error")
             ),
         }
     }
 
     fn error_rates(&self, rates: Sides<f64>) -> String {
         format!(
-            "{} failed {} of its calls, and {} {}",
+            "{} has an error rate of {}, compared with {} for {}",
             self.name,
             percent(rates.canary),
-            self.control,
-            percent(rates.control)
+            percent(rates.control),
+            self.control
         )
     }
 }
@@ -143,8 +141,8 @@ impl MessageFormatter<'_> {
 /// Formats the canary's count and rate, the control's rate, and the threshold.
 fn format_rates(rates: &Rates) -> [String; 4] {
     let control = match rates.control {
-        None => "no call".to_owned(),
-        Some(0.0) => "none".to_owned(),
+        None => "no data".to_owned(),
+        Some(0.0) => "0%".to_owned(),
         Some(rate) => percent(rate),
     };
     [

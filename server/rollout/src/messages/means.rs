@@ -11,26 +11,26 @@ impl MessageFormatter<'_> {
             Mean::ExceedsThreshold(quantity, metric) => {
                 let [canary, control, threshold] = values(metric);
                 format!(
-                    "the {quantity} of {} is {canary}, and that of {} {control}. The threshold \
-                     is {threshold}",
+                    "{}'s {quantity} is {canary}, compared with {control} for {} (threshold: \
+                     {threshold})",
                     self.name, self.control,
                 )
             }
             Mean::Caveat(caveat) => self.caveat(caveat),
             Mean::Skipped(quantity, caveat) => format!(
-                "the {quantity} is not judged, because {}",
+                "{quantity} wasn't evaluated because {}",
                 self.caveat(caveat)
             ),
             Mean::Tolerated(quantity, caveat) => format!(
-                "the {quantity} is beyond its threshold, but {}",
+                "{quantity} crossed the threshold, but {}",
                 self.caveat(caveat)
             ),
             Mean::Pass(quantity, caveat) => {
-                format!("the {quantity} passes, and {}", self.caveat(caveat))
+                format!("{quantity} passed; {}", self.caveat(caveat))
             }
             Mean::RareMethods(methods) => {
                 format!(
-                    "there were too few calls to judge {}",
+                    "too few requests to evaluate {}",
                     truncated_list(methods)
                 )
             }
@@ -39,9 +39,9 @@ impl MessageFormatter<'_> {
 
     fn caveat(&self, caveat: &Caveat) -> String {
         match caveat {
-            Caveat::Noise => "chance can explain that".into(),
-            Caveat::Without(segment) => format!("these values are {}", without(*segment)),
-            Caveat::RequestMix => "the mix of methods or one user explains that".into(),
+            Caveat::Noise => "the difference isn't statistically significant".into(),
+            Caveat::Without(segment) => format!("values were measured {}", without(*segment)),
+            Caveat::RequestMix => "the request mix or a single user explains the difference".into(),
             Caveat::SlowInstance {
                 instance,
                 instance_ms,
@@ -49,22 +49,23 @@ impl MessageFormatter<'_> {
             } => {
                 let [own, others] = [*instance_ms, *others_ms].map(millis);
                 join([
-                    format!("instance {instance} takes {own}, and the other instances {others}"),
+                    format!("instance {instance} averages {own}, compared with {others} for the \
+                         other instances"),
                     self.drain(instance),
                 ])
             }
             Caveat::OnlySlowestInstance => {
-                "it is within the threshold without its slowest instance".into()
+                "latency is within the threshold without the slowest instance".into()
             }
             Caveat::Estimated => {
-                "that is estimated from the calls in flight, which open streams raise too".into()
+                "the estimate is based on in-flight requests, so open streams can inflate it".into()
             }
-            Caveat::Compiling => "its JVM still compiles".into(),
-            Caveat::NotRising => "it does not rise".into(),
-            Caveat::MayHaveLeveledOff => "it may have stopped rising".into(),
-            Caveat::NoCounter => "neither release has that counter".into(),
-            Caveat::CounterOnlyInControl => "only the control has that counter".into(),
-            Caveat::NewlyCompressed => "it is compressed now".into(),
+            Caveat::Compiling => "the canary's JVM is still compiling".into(),
+            Caveat::NotRising => "it isn't growing".into(),
+            Caveat::MayHaveLeveledOff => "it may have leveled off".into(),
+            Caveat::NoCounter => "neither release exports the counter".into(),
+            Caveat::CounterOnlyInControl => "only the control exports the counter".into(),
+            Caveat::NewlyCompressed => "responses are now compressed".into(),
         }
     }
 }
@@ -77,12 +78,12 @@ impl fmt::Display for Quantity {
             Self::Percentile(name) => write!(f, "{name} latency"),
             Self::MethodLatency(method) => write!(f, "mean latency for `{method}`"),
             Self::ResponseSize(method) => write!(f, "mean response size for `{method}`"),
-            Self::InFlight => write!(f, "number of open calls"),
-            Self::Cpu => write!(f, "CPU time for each call"),
-            Self::Gauge(name) => write!(f, "level of {name}"),
-            Self::PerRequest(name) => write!(f, "number of {name} for each call"),
-            Self::ErrorRate(name) => write!(f, "rate of failed {name}"),
-            Self::Query(name) => write!(f, "value of the query `{name}`"),
+            Self::InFlight => write!(f, "in-flight request count"),
+            Self::Cpu => write!(f, "CPU time per request"),
+            Self::Gauge(name) => write!(f, "usage of {name}"),
+            Self::PerRequest(name) => write!(f, "number of {name} per request"),
+            Self::ErrorRate(name) => write!(f, "error rate for {name}"),
+            Self::Query(name) => write!(f, "`{name}` query result"),
         }
     }
 }

@@ -17,9 +17,9 @@ impl MessageFormatter<'_> {
             name,
         } = self;
         match finding {
-            NoData::NoTraffic => format!("no call to {service} was reported"),
+            NoData::NoTraffic => format!("no traffic was reported for {service}"),
             NoData::NoTrafficSource(gap) => format!(
-                "{}. For a service without either, the plan needs --if-no-data continue",
+                "{}. To proceed without traffic data, use --if-no-data continue",
                 traffic_sources(gap)
             ),
             NoData::TrafficDropped {
@@ -27,108 +27,109 @@ impl MessageFormatter<'_> {
                 intervals,
                 baseline,
             } => format!(
-                "callers reported {} to {service} in the last {}, where {baseline:.0} are usual",
-                pluralize(requests, "call"),
+                "traffic to {service} dropped to {} in the last {} (normally {baseline:.0})",
+                pluralize(requests, "request"),
                 describe_time(plan, *intervals),
             ),
             NoData::NoCanaryRequests { excluded } => match excluded {
-                0 => format!("no call to {name} was reported"),
-                1 => format!("the only call to {name} does not count"),
-                _ => format!("none of the {excluded} calls to {name} counts"),
+                0 => format!("no traffic was reported for {name}"),
+                1 => format!("the only request to {name} was excluded from analysis"),
+                _ => format!("all {excluded} requests to {name} were excluded from analysis"),
             },
-            NoData::NoControlRequests => format!("{control} had no call to compare {name} with"),
+            NoData::NoControlRequests => format!("{name} can't be compared with {control}, which received no traffic"),
             NoData::TooFewInStep { requests, needed } => format!(
-                "{name} had {} in this step, and needs {needed}",
-                pluralize(requests, "call")
+                "{name} has received {} in this step, but needs {needed}",
+                pluralize(requests, "request")
             ),
             NoData::TooFewInBake { requests, needed } => format!(
-                "{name} had {}, and the bake needs at least {needed:.0}",
-                pluralize(requests.round(), "call")
+                "{name} has received {}, but the bake requires at least {needed:.0}",
+                pluralize(requests.round(), "request")
             ),
             NoData::TooFewSinceColdStart {
                 failures,
                 requests,
                 needed,
             } => format!(
-                "new instances of {name} have failed {}. The bake needs {needed} calls after the \
-                 last of these, and has {requests}",
-                pluralize(failures, "call")
+                "{name} failed {} on startup. The bake requires {needed} requests after the last \
+                 such error ({requests} so far)",
+                pluralize(failures, "request")
             ),
             NoData::TooFewIntervals => format!(
-                "both releases need successful calls in {OBSERVATIONS_MIN} intervals of this step"
+                "not enough data: both releases need successful requests in {OBSERVATIONS_MIN} \
+                 intervals of this step"
             ),
-            NoData::JustSteppedBack => "calls from before the step back may still end".into(),
-            NoData::BakeInProgress => "it decides at the end of the bake".into(),
+            NoData::JustSteppedBack => "waiting for requests from before the step back to complete".into(),
+            NoData::BakeInProgress => "evaluated at the end of the bake".into(),
             NoData::NoBaseline { needed } => format!(
-                "there is no baseline, because the control did not have {needed} calls, spread \
-                 over at least {}, before the {}",
+                "there is no baseline, which requires {needed} requests to the control over at \
+                 least {} before the {}",
                 describe_time(plan, SETTLING),
                 if plan.is_bake { "switch" } else { "bake" },
             ),
             NoData::NoSamples => String::from(
-                "no response was compared. Only the client crate and Envoy do that, after they \
-                 have seen some responses of the control",
+                "no responses were sampled. Sampling requires the client crate or Envoy, and \
+                 starts once they have seen enough control responses",
             ),
-            NoData::NoInFlightReports => "only callers report this, and these do not".into(),
+            NoData::NoInFlightReports => "callers don't report in-flight requests".into(),
             NoData::NoSizeReports => {
-                "only the client crate and Envoy report the size of responses".into()
+                "only the client crate and Envoy report response sizes".into()
             }
             NoData::NoLatencyReports => String::from(
-                "these callers report no latencies. An estimate from the calls in flight misses \
-                 small slowdowns, and open streams can hide any. Instances with --metrics can \
-                 report them",
+                "callers don't report latency. The estimate from in-flight requests misses small \
+                 regressions, and open streams can hide large ones. To measure latency, start \
+                 instances with --metrics",
             ),
             NoData::NoOutgoingReports(scraped) => format!(
-                "{}, and not both releases report calls of their own",
+                "{}, and at least one release doesn't report its outgoing requests",
                 self.no_data(scraped)
             ),
             NoData::NoMetrics(side) => match side {
-                None => "the instances have no --metrics".into(),
-                Some(Side::Canary) => format!("the instances of {canary} have no --metrics"),
-                Some(Side::Control) => format!("the instances of {control} have no --metrics"),
+                None => "instances were started without --metrics".into(),
+                Some(Side::Canary) => format!("{canary} instances were started without --metrics"),
+                Some(Side::Control) => format!("{control} instances were started without --metrics"),
             },
             NoData::Scrape(problem) => scrape(problem),
             NoData::UnusableCounts(problem) => {
                 let problem = match problem {
                     Some(problem) => scrape(problem),
-                    None => "the metrics of its instances cannot be read".into(),
+                    None => "failed to scrape its instances".into(),
                 };
-                format!("the calls of {name} are not known: {problem}")
+                format!("request counts for {name} are unavailable: {problem}")
             }
             NoData::NoLatencySeries => {
-                "the metrics have no latency: see `trimtab check SERVICE`".into()
+                format!("instance metrics don't include latency (see `trimtab check {service}`)")
             }
-            NoData::NoCpuSeries => "a release has no series of its CPU time".into(),
+            NoData::NoCpuSeries => "at least one release doesn't export CPU time".into(),
             NoData::NoOutgoingSeries => {
-                "the releases have no known series of outgoing calls in common".into()
+                "the releases have no recognized outgoing request metrics in common".into()
             }
             NoData::NoGaugeSeries => {
-                "the releases have no series of files, threads or memory in common".into()
+                "the releases have no open file, thread or memory metrics in common".into()
             }
             NoData::UnequalLoad(ratio) => format!(
-                "each instance of the canary has {ratio:.1} times the calls of one of the control"
+                "not comparable: the canary has {ratio:.1}x the control's traffic per instance"
             ),
             NoData::StillCompiling => String::from(
-                "the canary is slower, but its JVM still compiles. Its extra CPU time explains \
-                 that",
+                "the canary is slower, but its JVM is still compiling, which accounts for the \
+                 difference",
             ),
-            NoData::Query(name, problem) => format!("the query `{name}` {}", query(problem)),
+            NoData::Query(name, problem) => format!("query `{name}` {}", query(problem)),
         }
     }
 }
 
 fn traffic_sources(gap: &MetricsGap) -> String {
-    let callers = "send calls through the client crate, gRPC or Envoy".to_owned();
+    let callers = "send traffic through the client crate, gRPC or Envoy".to_owned();
     let metrics = match gap {
         MetricsGap::NotConfigured => {
-            return callers + ", or give the instances of both releases --metrics";
+            return callers + ", or start both releases with --metrics";
         }
         MetricsGap::Scrape(problem) => scrape(problem),
         MetricsGap::OnlyProbes => {
-            "the metrics of its instances show no more calls than probes explain".into()
+            "instance metrics show no traffic beyond what health checks would explain".into()
         }
         MetricsGap::NoRequestSeries => String::from(
-            "the metrics of the control have no known series of calls: see `trimtab check SERVICE`",
+            "the control exports no recognized request metrics (see `trimtab check SERVICE`)",
         ),
     };
     join([callers, metrics])
@@ -137,25 +138,25 @@ fn traffic_sources(gap: &MetricsGap) -> String {
 fn scrape(problem: &ScrapeFailure) -> String {
     match problem {
         ScrapeFailure::CountersReset(id) => format!(
-            "the metrics of instance {id} fall again and again. It may have several workers on \
-             one port"
+            "counters on instance {id} keep resetting, possibly because it runs several workers \
+             on one port"
         ),
         ScrapeFailure::Unreadable(id, error) => {
-            format!("the metrics of instance {id} cannot be read: {error}")
+            format!("failed to scrape instance {id}: {error}")
         }
     }
 }
 
 fn query(problem: &QueryError) -> String {
     match problem {
-        QueryError::Undefined => "is not in the file of --queries of the leader".into(),
-        QueryError::Failed(error) => format!("has failed: {error}"),
-        QueryError::Empty(group) => format!("has returned no value for {group}"),
+        QueryError::Undefined => "isn't defined in the leader's --queries file".into(),
+        QueryError::Failed(error) => format!("failed: {error}"),
+        QueryError::Empty(group) => format!("returned no data for {group}"),
         QueryError::TooFewWindows(count) => {
-            format!("has had values in {count} windows, and needs {OBSERVATIONS_MIN}")
+            format!("has data for only {count} of the {OBSERVATIONS_MIN} required windows")
         }
         QueryError::CannotFall => {
-            "is 0 for the control, so it cannot fall. Check the names of its metrics".into()
+            "is 0 for the control, so it can't detect a drop. Check its metric names".into()
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Messages about what a rollout does, and why.
+//! Messages that explain a rollout's decisions.
 
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::percent;
@@ -10,7 +10,7 @@ use crate::reason::{Clause, Reason};
 use crate::step::{SETTLING, describe_time};
 
 impl Reason {
-    /// Words this reason for the registry to store.
+    /// Renders this reason as the text that the registry stores.
     pub(crate) fn render(&self, rollout: &Rollout) -> rollout::Finding {
         rollout::Finding::new(self.cause, message(rollout, &self.clauses))
     }
@@ -29,49 +29,50 @@ fn sentence(rollout: &Rollout, clause: &Clause) -> String {
         }
         Clause::Dependency(cause, None) => cause.to_string(),
         Clause::Dependency(cause, Some(change)) => format!("{cause}. {change}"),
-        Clause::WaitingForDependency => "so the rollout waits at this step".into(),
-        Clause::WaitingAtStep => "the rollout waits at this step".into(),
-        Clause::MayBeWarmingUp => "the step waits to see whether that improves".into(),
+        Clause::WaitingForDependency => "waiting at this step for the dependency to recover".into(),
+        Clause::WaitingAtStep => "waiting at this step".into(),
+        Clause::MayBeWarmingUp => "waiting in case the canary is still warming up".into(),
         Clause::BaselineRequired => String::from(
-            "a bake above 50% needs a baseline from the previous release, and there is none. To \
+            "there is no baseline from the previous release, which a bake above 50% requires. To \
              continue without one, bake again with --replace --if-no-data continue",
         ),
-        Clause::AwaitingCallers => "callers that poll do not use the new weights yet".into(),
+        Clause::AwaitingCallers => "polling callers haven't picked up the new weights yet".into(),
         Clause::AwaitingCheck(share) => format!(
-            "the step at {}% has passed, and waits for the check of the deploy job",
+            "the {}% step passed and is waiting for the deploy job's --check",
             percent(*share)
         ),
         Clause::PlannedPause(share) => format!(
-            "the step at {}% has passed, and --pause-at names it",
+            "the {}% step passed and is listed in --pause-at",
             percent(*share)
         ),
         Clause::AwaitingRecovery => {
-            format!("the rollout returns when the service has been healthy for {settling}")
+            format!("the rollout will resume once the service has been healthy for {settling}")
         }
-        Clause::Recovered => format!("the service has been within its thresholds for {settling}"),
+        Clause::Recovered => format!("the service has been healthy for {settling}"),
         Clause::Trial => {
-            "the control has lost capacity, so the rollback is first tried at the first step".into()
+            "the control has lost capacity, so the rollout returns to its first step to test it \
+             before rolling back".into()
         }
         Clause::StepBackUndone => {
-            "so the rollout has undone its step back. A rollback may do harm".into()
+            "the step back was undone, and rolling back may be unsafe".into()
         }
         Clause::StepBackDidNotHelp => String::from(
-            "a step back has not ended that, so the canary's share is not the cause. But the \
-             canary still runs: it may hold a lock, or run a job",
+            "stepping back didn't help, so canary traffic isn't the cause. Check whether the \
+             canary holds a lock or runs a background job",
         ),
         Clause::SteppedBackTooOften(times) => format!(
-            "that has made the rollout step back {times} times, so the release is the likely cause"
+            "the rollout has stepped back {times} times, so the new release is the likely cause"
         ),
         Clause::StepBackBlocked(blockers) => format!(
-            "it does not step back, because {}",
+            "not stepping back because {}",
             message(rollout, blockers)
         ),
         Clause::RollbackBlocked(blockers) => format!(
-            "it is not rolled back, because {}",
+            "not rolling back because {}",
             message(rollout, blockers)
         ),
-        Clause::ControlWasWorse => "the control was worse in an earlier step back".into(),
-        Clause::ReportOnly => "of --report-only".into(),
+        Clause::ControlWasWorse => "the control was worse during an earlier step back".into(),
+        Clause::ReportOnly => "--report-only is set".into(),
         Clause::Text(text) => text.clone(),
     }
 }

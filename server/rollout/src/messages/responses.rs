@@ -1,4 +1,4 @@
-//! Messages about sampled responses. They only name a response feature if it was lost.
+//! Messages about sampled responses. Response features are only named when they're missing.
 
 use trimtab_proto::requests::{Status, method};
 use trimtab_registry::plural::pluralize;
@@ -8,12 +8,7 @@ use crate::finding::Response;
 
 impl MessageFormatter<'_> {
     pub(super) fn response(&self, finding: &Response) -> String {
-        let Self {
-            name,
-            canary,
-            control,
-            ..
-        } = self;
+        let Self { name, control, .. } = self;
         match finding {
             Response::MissingFeature {
                 method,
@@ -24,29 +19,28 @@ impl MessageFormatter<'_> {
             } => {
                 let feature = describe_feature(feature);
                 let mut message = match method.as_str() {
-                    method::OTHER => format!("a method without a name lost {feature}"),
-                    method => format!("`{method}` lost {feature}"),
+                    method::OTHER => {
+                        format!("{name} is missing {feature} in an unnamed method's responses")
+                    }
+                    method => format!("{name} is missing {feature} in `{method}` responses"),
                 };
+                if *status != Status::OK {
+                    message += &format!(" with status {status}");
+                }
                 if let Some(missing) = missing {
                     let percent = missing.map(|rate| 100.0 * rate);
                     message += &format!(
-                        ": it's missing from {:.0}% of {control}'s responses and {:.0}% of {canary}'s",
-                        percent.control, percent.canary
+                        ": {:.0}% are affected, compared with {:.0}% for {control}",
+                        percent.canary, percent.control
                     );
                 }
-
-                message +=
-                    &format!(". Callers have compared {samples:.0} such responses of {name}");
-                if *status != Status::OK {
-                    message += &format!(" with the status {status}");
-                }
-                message
+                message + &format!(" ({samples:.0} sampled)")
             }
             Response::AlsoMissing(features) => {
                 let features = Vec::from_iter(features.iter().map(|name| describe_feature(name)));
-                format!("they also lack {}", truncated_list(&features))
+                format!("also missing: {}", truncated_list(&features))
             }
-            Response::MayBeErrors => "so they may be errors that are sent as a success".into(),
+            Response::MayBeErrors => "these may be errors returned with a success status".into(),
             Response::MissingOnInstance {
                 instance,
                 method,
@@ -54,8 +48,9 @@ impl MessageFormatter<'_> {
                 own,
                 others,
             } => format!(
-                "{:.0}% of the sampled responses of instance {instance} of {name} lack a usual \
-                 trait, such as {} of `{method}`, and {:.0}% of those of the other instances",
+                "instance {instance} of {name} is missing features in {:.0}% of sampled \
+                 responses (such as {} in `{method}`), compared with {:.0}% for the other \
+                 instances",
                 100.0 * own,
                 describe_feature(feature),
                 100.0 * others,
@@ -65,22 +60,22 @@ impl MessageFormatter<'_> {
                 with_fields,
             } => {
                 let compared = format!(
-                    "callers have compared {} of {name} by their headers, cookies and media type",
+                    "callers checked the headers, cookies and media type of {} from {name}",
                     pluralize(samples, "response")
                 );
                 match with_fields {
                     0 => format!(
-                        "{compared}, and none of them by their fields. A lost field is found \
-                         only in a JSON or gRPC body of up to 8 KiB that is not compressed"
+                        "{compared}. No body fields were checked, which requires uncompressed \
+                         JSON or gRPC of up to 8 KiB"
                     ),
-                    count => format!("{compared}, and {count} of them by their fields"),
+                    count => format!("{compared}, and the body fields of {count}"),
                 }
             }
             Response::NotSampled(methods) => {
                 let methods = Vec::from_iter(methods.iter().map(|name| format!("`{name}`")));
                 format!(
-                    "no response of {} was compared, because the control had too few with the \
-                     same status",
+                    "responses to {} weren't checked because the control returned too few with \
+                     the same status",
                     truncated_list(&methods)
                 )
             }
@@ -92,15 +87,15 @@ pub(super) fn describe_feature(name: &str) -> String {
     let words: Vec<&str> = name.splitn(3, ' ').collect();
     match words[..] {
         ["cookie", cookie, attribute] => {
-            format!("the attribute `{attribute}` of the cookie `{cookie}`")
+            format!("the `{cookie}` cookie's `{attribute}` attribute")
         }
-        ["type", family] => format!("the media type `{family}`"),
+        ["type", family] => format!("the `{family}` media type"),
         ["field", number] if number.parse::<u32>().is_ok() => {
-            format!("the protobuf field number {number}")
+            format!("protobuf field {number}")
         }
-        [kind @ ("header" | "cookie" | "field"), name] => format!("the {kind} `{name}`"),
-        ["compression"] => "its compression".to_owned(),
+        [kind @ ("header" | "cookie" | "field"), name] => format!("the `{name}` {kind}"),
+        ["compression"] => "compression".to_owned(),
         ["utf-8"] => "valid UTF-8".to_owned(),
-        _ => format!("the trait `{name}`"),
+        _ => format!("the `{name}` feature"),
     }
 }

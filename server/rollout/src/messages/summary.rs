@@ -1,4 +1,4 @@
-//! The message with which a rollout ships, or a bake passes.
+//! The summary shown when a rollout ships or a bake passes.
 
 use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::plural::pluralize;
@@ -9,7 +9,7 @@ use crate::checkpoint::service_skip_reason;
 use crate::signals::options::signals_for;
 use crate::signals::{ERROR_RATE, RESPONSES, Signal};
 
-/// Says which signals all services have passed in the bake, and then what is not known.
+/// Lists the signals that every service passed during the bake, followed by any caveats.
 pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> String {
     let bakes: Option<Vec<_>> = services
         .iter()
@@ -33,10 +33,10 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
         .chain(&ignored)
         .any(|signal| signal.name == ERROR_RATE);
     let first = if has_analyzed_requests {
-        format!("it has passed in {}", list(&passed))
+        format!("the canary passed {}", list(&passed))
     } else {
         format!(
-            "its calls were NOT judged. It has passed only in {}",
+            "traffic was NOT analyzed. Signals passed: {}",
             list(&passed)
         )
     };
@@ -45,13 +45,13 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     let needs_baseline = rollout.is_bake() && rollout.plan.if_no_data == IfNoData::Hold;
     if needs_baseline && !services.iter().all(Analysis::has_baseline) {
         sentences.push(
-            "There is NO BASELINE yet, so a bake after the switch would be held. Bake again before \
-             switching"
+            "There is NO BASELINE yet, so a bake after the switch would be held. Bake again \
+             before switching"
                 .to_owned(),
         );
     }
 
-    // For a quiet service, this says how little is known.
+    // For low-traffic services, this message shows how uncertain the error rate is.
     let failures = bakes
         .iter()
         .flat_map(|bake| &bake.signals)
@@ -60,13 +60,13 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
                 && result.verdict() == SignalVerdict::Pass
                 && !result.message.is_empty()
         });
-    sentences.extend(failures.map(|result| format!("In the bake, {}", result.message)));
+    sentences.extend(failures.map(|result| format!("During the bake, {}", result.message)));
 
     let mut problems = services
         .iter()
         .map(|service| &service.verdict.control_problem);
     if let Some(problem) = problems.find(|problem| !problem.is_empty()) {
-        sentences.push(format!("A rollback may do harm, because {problem}"));
+        sentences.push(format!("Rolling back may be unsafe: {problem}"));
     }
 
     let compared: Vec<_> = bakes
@@ -77,20 +77,19 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     sentences.extend(
         compared
             .iter()
-            .map(|result| format!("In the bake, {}", result.message)),
+            .map(|result| format!("During the bake, {}", result.message)),
     );
     sentences.push(if compared.is_empty() {
-        "The content of responses was not looked at".to_owned()
+        "The content of responses wasn't checked".to_owned()
     } else {
-        "The values in responses were not looked at".to_owned()
+        "Response values weren't checked".to_owned()
     });
 
     let has_metrics = services
         .iter()
         .any(|service| service.metrics.has_instances());
-    // Only signals that were not judged count as unknown. If a signal was judged and has not
-    // passed, it could not stop the rollout because the control was worse, and the sentence about
-    // the rollback already says that.
+    // Only list skipped signals. Any other signal that didn't pass was overridden because the
+    // control was worse, which the rollback warning already covers.
     unknown.retain(|signal| {
         let mut results = bakes.iter().flat_map(|bake| &bake.signals);
         results
@@ -99,42 +98,42 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     unknown.retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
 
     if !unknown.is_empty() {
-        sentences.push(format!("It has no result in {}", list(&unknown)));
+        sentences.push(format!("No data for {}", list(&unknown)));
     }
     if !ignored.is_empty() {
-        sentences.push(format!("The plan ignores {}", list(&ignored)));
+        sentences.push(format!("Ignored: {}", list(&ignored)));
     }
     if !has_metrics {
         sentences
-            .push("To compare CPU and memory too, start the instances with --metrics".to_owned());
+            .push("To also compare CPU and memory, start instances with --metrics".to_owned());
     }
 
-    // Several services can have the same sentence.
+    // Several services can produce the same sentence.
     sentences.dedup();
     sentences.join(". ")
 }
 
-/// The message of a bake that has compared only the whole service with its baseline.
+/// Summarizes a bake that only compared the service with its baseline.
 pub(crate) fn describe_whole_service(services: &[Analysis]) -> String {
     let sentences = services.iter().map(|Analysis { verdict, .. }| {
         match (service_skip_reason(verdict), verdict.canary_requests) {
-            (Some(reason), _) => format!("its calls were NOT judged: {reason}"),
-            (None, 0) => "its calls were NOT judged, because none was reported".to_owned(),
+            (Some(reason), _) => format!("traffic was NOT analyzed: {reason}"),
+            (None, 0) => "traffic was NOT analyzed because none was reported".to_owned(),
             (None, requests) => format!(
-                "the service is within the thresholds of its baseline, after {} to this \
-                 release. Only a bake at 50% or less compares the releases on every signal",
-                pluralize(requests, "call")
+                "the service is within its baseline thresholds after {} to this release. To \
+                 compare the releases on every signal, bake at 50% or less",
+                pluralize(requests, "request")
             ),
         }
     });
     sentences.collect::<Vec<_>>().join(". ")
 }
 
-/// Such as "error-rate, latency and response-size".
+/// Formats signal names as a list, such as "error-rate, latency and response-size".
 fn list(signals: &[&Signal]) -> String {
     let names: Vec<_> = signals.iter().map(|signal| signal.name).collect();
     match names.split_last() {
-        None => "no signal".to_owned(),
+        None => "none".to_owned(),
         Some((only, [])) => (*only).to_owned(),
         Some((last, others)) => format!("{} and {last}", others.join(", ")),
     }

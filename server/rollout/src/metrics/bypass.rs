@@ -1,4 +1,5 @@
-//! Finds calls that go around the weights, such as those to a Kubernetes Service of both releases.
+//! Detects traffic that bypasses the weights, for example through a Kubernetes Service that selects
+//! both releases.
 
 use trimtab_load::rate::significantly_exceeds;
 use trimtab_load::scrape::probes;
@@ -8,19 +9,20 @@ use super::Metrics;
 use crate::interval::groups;
 use crate::sides::{Side, Sides};
 
-/// Callers that use DNS report nothing, and follow the weights only roughly. So the unreported
-/// calls of a release may be up to `FACTOR` times its share, plus `MARGIN`.
+/// A release's unreported traffic may reach `FACTOR` times its share, plus `MARGIN`. This allows
+/// for DNS callers, which send no reports and only follow the weights roughly.
 const FACTOR: f64 = 2.0;
 const MARGIN: f64 = 0.05;
 
-/// The calls of an interval can still follow the weights of this many intervals earlier.
+/// Number of intervals by which traffic may lag behind a weight change.
 const LAG: usize = 3;
 
-/// The times that the scrapes of both releases cover may differ by this factor.
+/// Maximum ratio between the two releases' scrape coverage.
 const COVERAGE_FACTOR: f64 = 1.5;
 
 impl Metrics {
-    /// The group that had clearly more calls than its share in the last minute, and its numbers.
+    /// Returns the group that served significantly more than its share in the last minute, and a
+    /// message describing the excess.
     pub(crate) fn bypass(&self, canary: &Canary) -> Option<(String, String)> {
         if !self.last_minute.is_full() {
             return None;
@@ -36,8 +38,8 @@ impl Metrics {
         let seconds = Sides::from_fn(|side| {
             minute[side].seconds * self.scale(side) / self.ready[side] as f64
         });
-        // If the scrapes of the releases cover different times, some scrapes are missing, or one
-        // release has no series of its calls. The served calls then do not show the shares.
+        // Uneven coverage means that scrapes failed or one release has no request metrics, so the
+        // counts wouldn't reflect the real split.
         if !(1.0 / COVERAGE_FACTOR..COVERAGE_FACTOR).contains(&(seconds.canary / seconds.control)) {
             return None;
         }
@@ -55,7 +57,8 @@ impl Metrics {
             .map(ToString::to_string)
             .collect();
         let message = format!(
-            "{} serves {:.0}% of the calls by its own metrics, and its share was at most {:.0}%: {}",
+            "instance metrics show {} serving {:.0}% of traffic with a weight of at most {:.0}%. \
+             Busiest routes: {}",
             names.join(" + "),
             100.0 * served[side] / total,
             100.0 * minute[side].share,

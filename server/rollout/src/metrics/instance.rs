@@ -1,4 +1,4 @@
-//! The scrapes of one instance in the last minutes.
+//! Recent scrape history for one instance.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -14,19 +14,20 @@ use trimtab_load::window::Window;
 use crate::sides::Side;
 use crate::step::{LONG_WINDOW, MINUTE};
 
-/// A scrape is lower if its counters are below those of the last scrape. After this many lower
-/// scrapes in a row, the process is taken to have restarted. Until then they are dropped, because
-/// they may be from another worker, and a difference between two workers would be false.
+/// Number of consecutive scrapes with decreased counters to discard before assuming a restart.
+///
+/// Such scrapes may come from another worker process, whose counters aren't comparable.
 const COUNTER_DECREASES_MAX: u32 = 2;
 
-/// An instance with more lower scrapes in the window has several workers on one port.
+/// Discarded scrapes per window above which an instance is assumed to run several workers on one
+/// port.
 const DROPPED_MAX: u32 = 10;
 
-/// An instance is unreadable after so many failed scrapes in a row.
+/// Consecutive scrape failures after which an instance counts as unreadable.
 const FAILURES_MIN: u32 = 3;
 
-/// No instance serves this many calls between two scrapes. A larger growth is dropped, so that sums
-/// over hours do not overflow.
+/// Limit on a row's request count between two scrapes. Larger increases are implausible, and are
+/// discarded so that sums over hours can't overflow.
 const REQUESTS_MAX: u64 = 1 << 28;
 
 #[derive(Debug)]
@@ -35,31 +36,30 @@ pub(super) struct InstanceScrapes {
     pub(super) is_selected: bool,
     pub(super) is_pending: bool,
     pub(super) is_expensive: bool,
-    /// The error of the last scrape that failed.
+    /// The most recent scrape error.
     pub(super) error: Option<ScrapeError>,
-    /// The scrapes of each interval. The window is a minute longer than the sums need, for the
-    /// levels.
+    /// One entry per interval. Gauges need a minute more history than counters do.
     pub(super) window: Window<Entry>,
     last: Option<(Duration, Scrape)>,
     counter_decreases: u32,
     consecutive_failures: u32,
     current: Entry,
     requests: Table,
-    /// This instance's part of the calls that callers have reported since the last scrape that
-    /// counted. It is used if the instance does not count calls itself.
+    /// This instance's share of the requests that callers reported since the last accepted scrape.
+    /// Used if the instance exports no request metrics.
     reported: f64,
 }
 
-/// The scrapes of one interval.
+/// Scrape results for one interval.
 #[derive(Debug, Default)]
 pub(super) struct Entry {
     pub(super) succeeded: u32,
     pub(super) failed: u32,
     dropped: u32,
-    /// The time in which `requests` and the counters have grown.
+    /// Time over which `requests` and the counter increases were measured.
     pub(super) seconds: f64,
     pub(super) requests: f64,
-    /// The growth of the counters, and the values of the gauges.
+    /// Counter increases and gauge values.
     pub(super) metrics: BTreeMap<Metric, f64>,
 }
 
@@ -144,7 +144,7 @@ impl InstanceScrapes {
         self.reported = 0.0;
     }
 
-    /// Returns the served calls since the last interval, and the seconds that they cover.
+    /// Completes an interval, and returns the requests served and the seconds they cover.
     pub(super) fn end_interval(&mut self, reported: f64) -> (Table, f64) {
         self.reported += reported;
         let served = (mem::take(&mut self.requests), self.current.seconds);

@@ -1,4 +1,4 @@
-//! The metrics of one release in the last minutes of a step.
+//! Aggregates a release's instance metrics over the last few minutes of a step.
 
 use std::collections::BTreeMap;
 
@@ -10,39 +10,38 @@ use super::instance::{Entry, InstanceScrapes};
 use crate::finding::{MetricsGap, NoData, ScrapeFailure};
 use crate::step::{LONG_WINDOW, MINUTE};
 
-/// A JVM is cold while it compiles for more than this part of its CPU time.
+/// Ratio of JIT compilation time to CPU time above which a JVM is still warming up.
 const COMPILER_FRACTION_MAX: f64 = 0.1;
 
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseMetrics {
-    /// The instances that were scraped.
+    /// Number of scraped instances.
     pub(crate) instances: usize,
-    /// Whether most scrapes have failed, or the last ones of an instance.
+    /// Whether most scrapes failed, or any one instance is currently unreadable.
     is_unresponsive: bool,
-    /// What is wrong with one instance.
+    /// A representative scrape problem to report.
     pub(crate) problem: Option<ScrapeFailure>,
-    /// Whether the problems concern most instances, so that the metrics cannot be used.
+    /// Whether scrape problems are too widespread for the metrics to be used.
     pub(crate) is_unusable: bool,
-    /// The sums over the instances in the whole window.
+    /// Totals across all instances for the whole window.
     pub(crate) window: Usage,
-    /// The sums over the instances in the last interval.
+    /// Totals across all instances for the last interval.
     pub(crate) latest: Usage,
-    /// The time that the scrapes of the window cover.
+    /// Time covered by the window's scrapes, summed over all instances.
     pub(crate) seconds: f64,
-    /// The levels of the median instance.
+    /// Median gauge values across instances.
     pub(crate) gauges: BTreeMap<Metric, Gauge>,
     counts_requests: bool,
 }
 
-/// The calls that some instances have served, and the growth of their counters in that time.
+/// Requests served and counter increases over the same period.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     pub(crate) requests: f64,
     pub(crate) counters: BTreeMap<Metric, f64>,
 }
 
-/// The lowest value of a gauge in three minutes of the window: the first one, the one before the
-/// last, and the last one.
+/// A gauge's minimum during the window's first, second-to-last and last minute.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gauge {
     pub(crate) first: f64,
@@ -83,8 +82,8 @@ impl ReleaseMetrics {
         release.is_unusable =
             failed > succeeded || succeeded == 0 || 2 * with_workers > release.instances;
 
-        // The problem names an instance that is unreadable now, if there is one. Errors are no
-        // problem while most scrapes succeed and each instance can be read.
+        // Prefer to report an instance that is currently unreadable. Occasional errors are ignored
+        // as long as most scrapes succeed and every instance is readable.
         let errors = instances.clone().filter_map(|(id, instance)| {
             Some((instance.is_unreadable(), id, instance.error.as_ref()?))
         });
@@ -106,7 +105,7 @@ impl ReleaseMetrics {
         release
     }
 
-    /// Whether the release is a JVM that has not compiled its code yet.
+    /// Returns whether the release is a JVM that is still JIT-compiling.
     pub(crate) fn is_compiling(&self) -> bool {
         let counters = &self.window.counters;
         let both = counters
@@ -115,7 +114,7 @@ impl ReleaseMetrics {
         both.is_some_and(|(compiler, cpu)| *compiler > COMPILER_FRACTION_MAX * cpu)
     }
 
-    /// The reason to suspect this canary, if it does not answer its scrapes and its control does.
+    /// Returns the scrape problem if this canary is unresponsive while its control isn't.
     pub(crate) fn unresponsive_reason(&self, control: &ReleaseMetrics) -> Option<NoData> {
         if !self.is_unresponsive || control.instances == 0 || control.is_unresponsive {
             return None;
@@ -124,7 +123,7 @@ impl ReleaseMetrics {
         self.problem.clone().map(NoData::Scrape)
     }
 
-    /// Why the metrics of this canary and its control show no traffic.
+    /// Explains why instance metrics show no traffic for this canary and its control.
     pub(crate) fn gap(&self, control: &ReleaseMetrics) -> MetricsGap {
         match self.problem.as_ref().or(control.problem.as_ref()) {
             Some(problem) => MetricsGap::Scrape(problem.clone()),
@@ -136,7 +135,8 @@ impl ReleaseMetrics {
 }
 
 impl Usage {
-    /// The growth of a counter. Many exporters create a series only when it first counts.
+    /// Returns a counter's increase. A missing series counts as 0, since many exporters create
+    /// series lazily.
     pub(crate) fn count(&self, metric: Metric) -> f64 {
         self.counters.get(&metric).copied().unwrap_or(0.0)
     }
@@ -151,7 +151,7 @@ impl Usage {
     }
 }
 
-/// The median of each of the three values. `None` without levels.
+/// Returns the field-wise median, or `None` if `gauges` is empty.
 fn median_gauge(gauges: &[Gauge]) -> Option<Gauge> {
     Some(Gauge {
         first: median(gauges.iter().map(|gauge| gauge.first))?,
@@ -160,8 +160,9 @@ fn median_gauge(gauges: &[Gauge]) -> Option<Gauge> {
     })
 }
 
-/// The levels of a gauge of one instance. Each level is the lowest value in a minute, or in a fifth
-/// of the window if that is shorter. `None` if the window has too few values.
+/// Summarizes one instance's gauge, or returns `None` if there are too few samples.
+///
+/// Each value is the minimum over a minute, or over a fifth of the window if that is shorter.
 fn gauges(instance: &InstanceScrapes, metric: Metric, intervals: u32) -> Option<Gauge> {
     let entries = instance.window.last(intervals);
     let values: Vec<_> = entries

@@ -1,5 +1,5 @@
-//! The faults of all calls, of one method, or of one trait: their evidence, and their totals in a
-//! step.
+//! Tracks the evidence and step totals for one fault count: overall, per method or per response
+//! feature.
 
 use prost::Message;
 use trimtab_load::rate::significantly_exceeds;
@@ -12,10 +12,10 @@ use crate::statistics::sequential_test::{SequentialTest, Tolerance};
 use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::Phase;
 
-/// The totals of a method prove it worse if chance explains them less often than this.
+/// Significance level for one-off comparisons of totals.
 const ALPHA: f64 = 0.001;
 
-/// A method is rare if the canary has fewer calls of it than this in an average interval.
+/// Average canary requests per interval below which a method counts as rare.
 const RARE_REQUESTS: f64 = 2.0;
 
 #[derive(Clone, PartialEq, Message)]
@@ -24,20 +24,20 @@ pub(super) struct Count {
     pub(super) test: SequentialTest,
     #[prost(message, required, tag = "2")]
     pub(super) step: Totals,
-    /// The faults and calls of the canary that the evidence is from.
+    /// The canary's faults across all steps, on which the evidence is based.
     #[prost(message, required, tag = "3")]
     pub(super) all_steps: Tally,
 }
 
-/// The calls and faults of some intervals with the same shares.
+/// Request and fault totals over intervals that had the same weights.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Totals {
     #[prost(message, required, tag = "1")]
     pub(super) canary: Breakdown,
     #[prost(message, required, tag = "2")]
     pub(super) control: Tally,
-    /// The most faults that the threshold tolerates, and the canary's calls that they refer to.
-    /// Calls from before the control's first call have no threshold, and are left out.
+    /// The number of canary faults that the threshold allows. Excludes intervals before the
+    /// control's first request, which have no threshold.
     #[prost(message, required, tag = "3")]
     tolerated: Tally,
 }
@@ -48,7 +48,7 @@ impl Count {
         self.step = Totals::default();
     }
 
-    /// Adds an interval, and returns its totals. See [`SequentialTest::add`].
+    /// Records an interval and returns its totals. See [`SequentialTest::add`].
     pub(super) fn add(
         &mut self,
         threshold: Threshold,
@@ -70,9 +70,11 @@ impl Count {
         (totals, tolerance)
     }
 
-    /// A rare method has too few calls for its sequential test. So its totals are compared when the
-    /// time of the bake is over, and again whenever the bake has lasted that time once more.
-    /// That comparison is not safe for a frequent method, because one burst could decide it.
+    /// Returns whether this is a rare method whose step totals show a regression.
+    ///
+    /// Rare methods have too little traffic for the sequential test, so their totals are compared
+    /// at each multiple of the bake duration. This would be unsafe for busy methods, where a single
+    /// burst of errors could decide the result.
     pub(super) fn is_rare_and_worse(&self, context: &Context<'_>) -> bool {
         let clock = context.clock;
         let step = context.step;
@@ -83,8 +85,7 @@ impl Count {
         is_due && is_rare && self.step.is_worse()
     }
 
-    /// Keeps only `count` parts: in the test those that explain most of the evidence, and in the
-    /// totals those with most faults.
+    /// Discards all but the `count` worst segments, from both the test and the totals.
     pub(super) fn keep_worst(&mut self, count: usize) {
         self.test.keep_worst(count);
         self.step.canary.keep_largest_totals(count);
@@ -104,24 +105,26 @@ impl Totals {
         self.tolerated += *tolerated;
     }
 
-    /// The highest rate of the canary that passes. `None` until both releases have had a call.
+    /// Returns the highest passing rate, or `None` until both releases have received traffic.
     pub(super) fn threshold(&self) -> Option<f64> {
         self.tolerated.mean()
     }
 
-    /// The faults of the canary beyond the threshold. It is negative if there are fewer.
+    /// Returns the canary's fault count minus the number allowed, which may be negative.
     pub(super) fn excess(&self) -> f64 {
         self.canary.all.total - self.threshold().unwrap_or(1.0) * self.canary.all.requests
     }
 
-    /// Whether the canary is clearly beyond the threshold, even without its worst part.
+    /// Returns whether the canary significantly exceeds the threshold, even without its worst
+    /// segment.
     pub(super) fn is_significantly_above_threshold(&self) -> bool {
         let rest = self.canary.without_worst();
         self.threshold()
             .is_some_and(|rate| significantly_exceeds(rest.total, rate * rest.requests))
     }
 
-    /// Whether one look at these totals proves the canary worse, even without its worst part.
+    /// Returns whether a one-off test shows that the canary is worse, even without its worst
+    /// segment.
     pub(super) fn is_worse(&self) -> bool {
         let rest = self.canary.without_worst();
         let control = self.control;
@@ -130,8 +133,8 @@ impl Totals {
             && rest.to_rate().p_value_above(control.to_rate()) < ALPHA
     }
 
-    /// Whether the canary is significantly worse than its control, and its rate's upper confidence
-    /// bound is beyond the threshold.
+    /// Returns whether the canary is significantly worse than the control, with an upper confidence
+    /// bound above the threshold.
     pub(super) fn may_exceed_threshold(&self) -> bool {
         let canary = self.canary.without_outlier();
         self.threshold()

@@ -1,12 +1,12 @@
-//! Compares the faults of both releases, in all and for each method.
+//! The `error-rate` and `success-rate` signals, which compare fault rates overall and per method.
 //!
-//! | the signal is | if |
+//! | Result | Condition |
 //! |---|---|
-//! | worse | a sequential test has enough evidence, or the bake has proof for a rare method |
-//! | worse under load | above the bake, the last minute is provably beyond the threshold |
-//! | suspected | an instance of the canary is a proven outlier, and still has faults |
-//! | inconclusive | the last minute is clearly beyond the threshold |
-//! | inconclusive | the bake's overall rate is beyond the threshold, or not yet proven low |
+//! | worse | A sequential test has enough evidence, or a rare method fails the end-of-bake test |
+//! | worse under load | After the bake, a full minute is significantly worse than the control |
+//! | suspected | A canary instance is a confirmed outlier and is still failing |
+//! | inconclusive | The last minute significantly exceeds the threshold |
+//! | inconclusive | The bake's overall rate exceeds the threshold, or isn't yet proven low |
 
 mod bake;
 mod findings;
@@ -32,21 +32,21 @@ use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, is_bucket_set};
 use crate::step::{DECAY, MINUTE, Phase};
 
-/// A checkpoint is stored often and must be small. So it keeps at most this many methods, and this
-/// many parts of each count.
+/// Maximum number of methods, and of segments per count, in a checkpoint. Checkpoints are written
+/// often, so they must stay small.
 const STORED_MAX: usize = 3;
 
-/// In an interval with fewer calls, the weights say more about the shares than the calls do.
+/// Requests per interval below which the weights estimate the traffic split better than the counts.
 const FEW_REQUESTS: u64 = 20;
 
-/// The calls that are divided by the weights in an interval with few calls. The number is so large
-/// that leaving out the calls of one part does not change the proportion.
+/// Stand-in request count used when the split comes from the weights. It's large enough that
+/// excluding a segment doesn't change the ratio.
 const NOMINAL_REQUESTS: f64 = 1e9;
 
-/// Evidence that has risen is stored at once if it is above this value.
+/// Evidence level above which every increase is checkpointed immediately.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
 
-/// The weight of the evidence of all calls, and that of all methods together.
+/// Shares of the false rollback budget for the overall test and for all per-method tests combined.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Weights {
     pub(super) all: f64,
@@ -62,14 +62,14 @@ pub(super) struct Counts {
     state: State,
     last_minute: Window<Totals>,
     outliers: Sides<Outliers>,
-    /// The control's faults of the last minutes, by set of sticky users.
+    /// The control's recent faults, by bucket set.
     control_users: Breakdown,
-    /// The canary's faults in this step, by method and status. Like the next two fields, they only
-    /// serve to explain a verdict.
+    /// The canary's faults in this step, by method and status. This field and the next two are only
+    /// used in messages.
     statuses: Table,
     /// The canary's faults in this step, by caller.
     identities: BTreeMap<String, u64>,
-    /// The calls of this step that found the canary unreachable.
+    /// Requests in this step that couldn't reach the canary.
     unreachable: u64,
 }
 
@@ -166,8 +166,8 @@ impl Counts {
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
             self.outliers[side].add(&faults, sample.unattributed_requests(), ready);
 
-            // After its share has risen, the canary's faults are known at once, and its successful
-            // streams only when they end. So calls count when they begin.
+            // Count requests when they start. After a shift, errors are reported right away, but
+            // successful streams only when they complete.
             faults.all.requests =
                 (faults.all.requests + sample.opened.round()).max(faults.all.total);
             faults
@@ -190,8 +190,8 @@ impl Counts {
         }
 
         match self.last_minute.newest_mut() {
-            // While the service is silent, an interval is merged into the newest one. Otherwise
-            // nearly empty intervals would push the faults out of the window.
+            // Merge idle intervals into the newest entry so that they don't push faults out of the
+            // window.
             Some(newest) if context.clock.idle_intervals > 0 => newest.merge(&totals),
             _ => drop(self.last_minute.push(totals)),
         }
@@ -206,8 +206,10 @@ impl Counts {
         }
     }
 
-    /// Returns the control's faults without its outlier. One faulty instance of the control, or one
-    /// set of its sticky users, would raise the tolerated rate and hide a bad canary.
+    /// Returns the control's faults, excluding any outlier.
+    ///
+    /// One faulty instance or sticky user would otherwise raise the threshold and mask a bad
+    /// canary.
     fn without_outlier(&mut self, control: &Breakdown) -> Tally {
         let mut recent = control.clone();
         recent.segments.retain(|segment, _| is_bucket_set(*segment));
@@ -220,23 +222,24 @@ impl Counts {
         }
     }
 
-    /// In which proportion two equal releases would share the faults of an interval with these
-    /// `requests`. Both numbers are 0 if the interval is no evidence.
+    /// Returns the ratio in which identical releases would be expected to split the interval's
+    /// faults.
+    ///
+    /// Both values are 0 if the interval shouldn't count as evidence.
     fn expected_split(
         &self,
         context: &Context<'_>,
         interval: &Interval,
         requests: Sides<f64>,
     ) -> Sides<f64> {
-        // Above the bake, load alone can make the canary fail some calls, but hardly most of them.
-        // So an interval there is evidence only if more than half of the last minute's calls had a
-        // fault.
+        // After the bake, load alone can cause some canary errors, but is unlikely to fail most
+        // requests. Only collect evidence if the last minute's fault rate is above 50%.
         if context.step.phase > Phase::Bake && self.minute().canary.all.mean() <= Some(0.5) {
             return Sides::default();
         }
 
-        // With few calls, one release often has none, and the test would learn nothing. So the
-        // proportion is taken from the weights instead of the calls.
+        // At low traffic, one release often receives no requests and the test would learn nothing,
+        // so use the weights instead of the observed counts.
         let is_sticky = Side::BOTH
             .iter()
             .any(|side| interval.sides[*side].load.sticky_requests > 0);
@@ -250,8 +253,8 @@ impl Counts {
     fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
         let tables = interval.sides.as_ref().map(|sample| &sample.table);
 
-        // Callers do not report the methods of each instance. So the faults of one instance can be
-        // left out only together with their whole interval.
+        // Methods aren't reported per instance, so the only way to exclude one instance's faults is
+        // to skip the whole interval.
         let is_skipped = interval.sides.canary.cold_start_failures > 0
             || self.outliers.canary.candidates().next().is_some();
         let requests = self.expected_split(
@@ -265,8 +268,8 @@ impl Counts {
             .into_iter()
             .flat_map(|side| tables[side].methods())
         {
-            // Each replica chooses which methods it counts, and can replace them. So more than
-            // `METHODS_MAX` names can appear here.
+            // Replicas select their tracked methods independently and change them over time, so
+            // there can be more than `METHODS_MAX` names.
             let has_capacity = methods.len() < 5 * METHODS_MAX;
             if !methods.contains_key(&**name) && has_capacity && !self.settings.ignores(name) {
                 methods.entry(name.to_string()).or_default().start_step();
@@ -293,7 +296,7 @@ impl Counts {
         }
     }
 
-    /// The strongest evidence, with its method unless it is that of all calls.
+    /// Returns the strongest evidence, and its method if it comes from a per-method test.
     fn evidence(&self, context: &Context<'_>) -> (f64, Option<&str>) {
         let mut strongest = self.weights.all * self.state.all.test.evidence();
         let mut strongest_method = None;
@@ -305,8 +308,8 @@ impl Counts {
             }
         }
 
-        // Each service is another chance for a false rollback, so the evidence is divided by the
-        // number of services (a Bonferroni correction).
+        // Apply a Bonferroni correction, since each service is another opportunity for a false
+        // rollback.
         strongest /= context.rollout.canaries.len() as f64;
         (strongest, strongest_method)
     }

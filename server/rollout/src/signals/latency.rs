@@ -1,4 +1,4 @@
-//! The signal `latency`: the time of successful calls, for the same mix of methods.
+//! The `latency` signal, which compares successful requests after normalizing for the request mix.
 
 mod tail;
 
@@ -26,33 +26,34 @@ use crate::statistics::sign_test;
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 use crate::step::{LONG_WINDOW, Phase};
 
-/// The least ratio of the threshold outside the bake. The releases are not comparable there: first
-/// the canary is cold, and later each of its instances has more load.
+/// Minimum threshold ratio outside the bake. It's lenient because the canary is cold before the
+/// bake, and more heavily loaded than the control after it.
 const RATIO_OUTSIDE_BAKE: f64 = 10.0;
 
-/// The least ratio in the steps before the bake that have a share of at least 25 %.
+/// Minimum threshold ratio for pre-bake steps with a share of 25% or more.
 const RATIO_NEAR_BAKE: f64 = 2.0;
 
-/// An instance is proven slower than the others if the sign test gives less than this chance.
+/// Significance level (sign test) for an instance being slower than its peers.
 const SLOW_INSTANCE_ALPHA: f64 = 1e-3;
 
-/// Percentiles and single methods are noisier than the mean, so their ratio is higher by this.
+/// Multiplier on the threshold ratio for percentiles and individual methods, which are noisier.
 const DETAIL_FACTOR: f64 = 1.25;
 
-/// The time of the body counts for a method whose bodies take less than this in the control, in
-/// milliseconds. A longer body is a stream or a download, whose time depends on the caller.
+/// Body transfer time counts toward a method's latency if the control averages less than this.
+///
+/// Slower bodies are streams or downloads, whose duration depends on the caller.
 const BODY_MS_MAX: f64 = 100.0;
 
 #[derive(Debug)]
 pub(super) struct Latency {
     settings: Settings,
-    /// The milliseconds that the control's bodies have taken, by method.
+    /// The control's body transfer time per method, in milliseconds.
     bodies: BTreeMap<Method, Tally>,
     step: StepWindows,
     assessor: Assessor,
 }
 
-/// The latencies of the last minutes of this step, in milliseconds.
+/// Latencies over the last few minutes of this step, in milliseconds.
 #[derive(Debug)]
 struct StepWindows {
     all: Series,
@@ -60,7 +61,7 @@ struct StepWindows {
     tails: Tails,
     /// The canary's latencies in each interval, by instance.
     instances: Window<Breakdown>,
-    /// The time in flight for each call, for callers that report no latencies.
+    /// In-flight time per request, used when callers don't report latency.
     estimate: Series,
 }
 
@@ -88,13 +89,12 @@ impl Comparison for Latency {
 
         let outlier = self.slow_instance(context);
         self.exclude_worst_instance(&mut comparison, outlier.clone());
-        // Methods and percentiles are not known for each instance, so a slow instance cannot be
-        // left out of them. While there is one, these details are at most inconclusive.
+        // Methods and percentiles aren't reported per instance, so a slow instance can't be
+        // excluded from them. While there is one, cap their result at inconclusive.
         detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
 
         let mut comparisons = vec![comparison];
-        // The percentiles are of all calls. They cannot be compared if the plan ignores some
-        // methods.
+        // Percentiles cover all methods, so they're unusable if the plan ignores any.
         if self.settings.ignored_methods.is_empty() {
             let means = || {
                 self.step
@@ -105,8 +105,7 @@ impl Comparison for Latency {
             comparisons.extend(self.step.tails.compare(context, &detail, means));
         }
 
-        // The method "other" is not compared, because its mix of calls can differ between the
-        // releases.
+        // Skip "other", whose request mix can differ between the releases.
         let methods = self
             .step
             .methods
@@ -122,7 +121,7 @@ impl Comparison for Latency {
             series.compare(context, &rule)
         }));
 
-        // The canary is cold if a value passes only because of the allowance for compiling.
+        // The canary is cold if any value passes only because of the JIT compilation allowance.
         let is_cold = comparisons.iter().any(|comparison| {
             comparison.metric.canary() > comparison.metric.threshold() - mean.allowance
                 && !comparison.metric.exceeds_threshold
@@ -183,7 +182,7 @@ impl Latency {
         self.step.all.push(context.clock.seen, all);
     }
 
-    /// The rule of the mean in this step.
+    /// Returns the rule for overall mean latency in this step.
     fn rule(&self, context: &Context<'_>) -> Rule {
         let ratio = match context.step.phase {
             Phase::Bake => 1.0,
@@ -202,8 +201,7 @@ impl Latency {
         }
     }
 
-    /// One instance is not the release. So the mean is at most inconclusive if it would be within
-    /// its threshold without the slowest instance.
+    /// Downgrades the result to inconclusive if the mean would pass without the slowest instance.
     fn exclude_worst_instance(&self, mean: &mut MeanComparison, outlier: Option<Caveat>) {
         if mean.classification < Classification::Inconclusive {
             return;
@@ -220,10 +218,10 @@ impl Latency {
         }
     }
 
-    /// Names an instance of the canary that is proven to be slower than the others.
+    /// Reports a canary instance that is significantly slower than its peers.
     fn slow_instance(&self, context: &Context<'_>) -> Option<Caveat> {
         let window = &self.step.instances;
-        // The instance takes the place of the canary, and the other instances that of the control.
+        // Reuse `Sides`, with the instance as the canary and its peers as the control.
         let means = |latencies: &Breakdown, segment| {
             let instance = latencies.segments.get(&segment)?.mean();
             let others = latencies.without(segment).mean();
@@ -262,8 +260,9 @@ impl Latency {
         })
     }
 
-    /// Without latencies, the calls in flight give an estimate by Little's law. One open stream can
-    /// raise it far, so it never rolls a release back.
+    /// Estimates latency from in-flight requests using Little's law.
+    ///
+    /// A single open stream can inflate the estimate, so it never triggers a rollback.
     fn assess_estimate(&mut self, context: &Context<'_>, detail: Rule) -> Assessment {
         let rule = Rule {
             name: "estimated mean".to_owned(),
@@ -323,8 +322,9 @@ impl StepWindows {
     }
 }
 
-/// The canary's extra CPU time for each call, in milliseconds, while its JVM still compiles.
-/// Compiling cannot explain a longer delay than this, so the threshold is raised by this much.
+/// Returns the canary's extra CPU milliseconds per request while its JVM is compiling.
+///
+/// This is the most latency that compilation can explain, so it's added to the threshold.
 fn compile_ms(context: &Context<'_>) -> Option<f64> {
     if !context.metrics.canary.is_compiling() {
         return None;

@@ -1,4 +1,4 @@
-//! A signal that compares some means, and the verdict that follows from them.
+//! Shared implementation of the signals that compare averages.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,24 +15,23 @@ use crate::sides::Sides;
 use crate::statistics::tally::Breakdown;
 use crate::step::Phase;
 
-/// The most methods that a verdict names.
+/// Maximum number of methods listed in a verdict.
 const LISTED_METHODS_MAX: usize = 3;
 
-/// The source of a signal: its means in one interval, or the reason why it cannot be judged.
+/// Extracts a signal's samples from an interval, or explains why there are none.
 pub(crate) type ObserveFn =
     fn(&Context<'_>, &Interval, &Settings) -> Result<Vec<MeanSample>, NoData>;
 
-/// When a signal counts.
+/// When a signal is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Schedule {
     Always,
-    /// The signal is judged only at the end of the bake. With a small share, the idle work of a
-    /// process makes each call look costly. And a young process needs some minutes to fill its
-    /// caches and pools.
+    /// Only at the end of the bake. At smaller shares, background work inflates the cost per
+    /// request, and a new process needs a few minutes to fill its caches and pools.
     AtEndOfBake,
 }
 
-/// One mean in one interval.
+/// One interval's sample of a mean.
 pub(crate) struct MeanSample {
     pub(super) rule: Rule,
     pub(super) sides: Sides<Breakdown>,
@@ -47,7 +46,7 @@ pub(super) struct Means {
     assessor: Assessor,
 }
 
-/// Turns the results of several means into the answer of their signal.
+/// Combines the comparisons of several means into one assessment.
 #[derive(Debug)]
 pub(super) struct Assessor {
     signal: &'static str,
@@ -109,9 +108,10 @@ impl Assessor {
         Self { signal }
     }
 
-    /// Returns the answer of the signal, which follows from its most urgent comparison. `blocker`
-    /// is the reason why the signal is not judged, if there is one. A comparison that objects to
-    /// the step takes precedence over the obstacle.
+    /// Builds the signal's assessment from its most severe comparison.
+    ///
+    /// If `blocker` is set, the signal is skipped for that reason, unless a comparison is
+    /// inconclusive or worse.
     pub(super) fn assess(
         &self,
         mut comparisons: Vec<MeanComparison>,
@@ -136,8 +136,7 @@ impl Assessor {
             },
         };
 
-        // Single methods get no remarks. Among 20 methods, some are always beyond their threshold
-        // by chance, and the remarks would only be noise.
+        // Omit per-method caveats. With 20 methods, a few always exceed the threshold by chance.
         let (methods, others): (Vec<_>, Vec<_>) = comparisons
             .iter()
             .partition(|each| each.rule.scope == Scope::Method);
@@ -187,7 +186,7 @@ impl Assessor {
     }
 }
 
-/// The caveat on a mean that doesn't stop the step, if there is one.
+/// Returns the caveat, if any, for a mean that passed or was skipped.
 fn caveat_finding(comparison: &MeanComparison) -> Option<Mean> {
     let caveat = comparison.caveat.clone()?;
     let quantity = comparison.rule.quantity.clone();
@@ -200,7 +199,7 @@ fn caveat_finding(comparison: &MeanComparison) -> Option<Mean> {
     })
 }
 
-/// The methods that had too few requests to compare.
+/// Lists the methods that had too few requests to compare.
 fn rare_methods(methods: &[&MeanComparison]) -> Option<Finding> {
     let rare = methods
         .iter()

@@ -1,4 +1,4 @@
-//! Reads `--threshold` and `--ignore`, and describes the signals of a plan.
+//! Parses `--threshold` and `--ignore`, and describes a plan's signals.
 
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::requests::method;
@@ -14,10 +14,12 @@ use crate::settings::Settings;
 
 const OPTIONS_MAX: usize = 32;
 
-/// Checks the thresholds and the ignored signals of a plan.
+/// Validates a plan's `--threshold` and `--ignore` options.
 ///
 /// # Errors
-/// The first entry that names no signal, or has no valid value.
+///
+/// Returns an error if there are too many entries, or if one has an unknown signal or invalid
+/// value.
 pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
     for (field, entries) in [("threshold", &plan.thresholds), ("ignore", &plan.ignore)] {
         if entries.len() > OPTIONS_MAX {
@@ -51,8 +53,8 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
         .is_none()
     {
         let rule = format!(
-            "must have a ratio from 1x to 1000x, such as {name}=2x, or a margin, such as \
-             {name}=+5{}",
+            "must be a ratio from 1x to 1000x (such as {name}=2x) or a margin (such as \
+             {name}=+5{})",
             signal.margin_unit().0
         );
         return Err(Invalid::new("threshold", entry, rule));
@@ -73,11 +75,12 @@ fn check_ignore(entry: &str) -> Result<(), Invalid> {
 
     find("ignore", entry, name, Signal::has_methods)?;
     if !method::is_valid(ignored) {
-        let rule = "must name a method as the verdict does, such as 'success-rate:GET /items/*'";
+        let rule = "must name a method as it appears in verdicts, such as 'success-rate:GET /items/*'";
         return Err(Invalid::new("ignore", entry, rule));
     }
     if name == RESPONSES && !is_method_or_feature(ignored) {
-        let rule = "must name a method or a trait, such as 'responses:GET /items' or 'responses:field price'";
+        let rule = "must name a method or response feature, such as 'responses:GET /items' or \
+             'responses:field price'";
         return Err(Invalid::new("ignore", entry, rule));
     }
     Ok(())
@@ -90,7 +93,7 @@ fn is_method_or_feature(name: &str) -> bool {
         || matches!(kind, Some("header" | "cookie" | "type" | "field"))
 }
 
-/// Describes each signal of a plan, with its threshold.
+/// Describes each of a plan's signals and its threshold.
 pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
     let rule = |signal: &Signal| SignalRule {
         name: signal.name.to_owned(),
@@ -100,7 +103,7 @@ pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
     signals_for(plan).map(rule).collect()
 }
 
-/// The signals in the verdict of a plan.
+/// Returns the signals that apply to a plan.
 pub(crate) fn signals_for(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
     let has_counters = !plan.counters.is_empty();
     let has_queries = !plan.queries.is_empty();
@@ -111,14 +114,16 @@ pub(crate) fn signals_for(plan: &Plan) -> impl Iterator<Item = &'static Signal> 
     })
 }
 
-/// What a plan says about the signal with this name.
+/// Returns the plan's settings for the named signal.
 pub(crate) fn settings_for(plan: &Plan, name: &str) -> Settings {
     let signal = SIGNALS.iter().find(|signal| signal.name == name);
     signal.unwrap_or(&SIGNALS[0]).settings(plan)
 }
 
-/// Adds the name that callers report for each path with an id, such as `GET /users/*` for
-/// `GET /users/4711`. The name as it was given stays, because the metrics of instances may have it.
+/// Adds the normalized form of each path that contains an ID, such as `GET /users/*` for
+/// `GET /users/4711`.
+///
+/// Callers report the normalized form. The original is kept because instance metrics may use it.
 fn with_ids_replaced(mut methods: Vec<String>) -> Vec<String> {
     for given in methods.clone() {
         if let Some((verb, path)) = given.split_once(' ')
@@ -134,7 +139,7 @@ fn with_ids_replaced(mut methods: Vec<String>) -> Vec<String> {
     methods
 }
 
-/// Finds the signal of an entry among those that are `allowed` in its field.
+/// Looks up `name` among the `allowed` signals. The error lists the valid names.
 fn find(
     field: &str,
     entry: &str,
@@ -150,12 +155,11 @@ fn find(
 }
 
 impl Signal {
-    /// The settings of this signal in a plan. Entries that [`check_options`] refuses have no
-    /// effect.
+    /// Returns the plan's settings for this signal, skipping entries that [`check_options`]
+    /// rejects.
     pub(crate) fn settings(&self, plan: &Plan) -> Settings {
-        // An option for `error-rate` also applies to `success-rate`. The calls without a success include
-        // the failed ones, so `success-rate` would otherwise still object to the failures that the
-        // plan accepts.
+        // Options for `error-rate` also apply to `success-rate`, which counts errors too and would
+        // otherwise fail on the ones that the plan allows.
         let applies =
             |name: &str| name == self.name || (name == ERROR_RATE && self.name == SUCCESS_RATE);
         let overrides = plan
@@ -193,7 +197,8 @@ impl Signal {
         ) || self.name == RESPONSE_SIZE
     }
 
-    /// Overrides the ratio or margin. `None` if the limit is out of range or has the wrong unit.
+    /// Overrides the ratio or margin, or returns `None` if `limit` is out of range or has the wrong
+    /// unit.
     fn apply_limit(&self, threshold: Threshold, limit: Option<Limit>) -> Option<Threshold> {
         let (_, unit) = self.threshold?;
         let margin = match (limit?, unit) {
@@ -214,7 +219,7 @@ impl Signal {
         })
     }
 
-    /// The suffix of a margin, and the factor from the unit of the signal to that of the suffix.
+    /// Returns the margin's display suffix and the factor that converts values to that unit.
     fn margin_unit(&self) -> (&'static str, f64) {
         match self.threshold {
             Some((_, MetricUnit::Ratio)) => ("%", 100.0),
@@ -239,7 +244,7 @@ impl Signal {
         let mut parts = vec![numbers, self.exception.to_owned()];
         parts.retain(|part| !part.is_empty());
         for method in &settings.ignored_methods {
-            parts.push(format!("without {method}"));
+            parts.push(format!("ignoring {method}"));
         }
         parts.join("; ")
     }

@@ -1,7 +1,7 @@
-//! The signal `queries`: a team's own values from Prometheus. Each window is one observation.
+//! The `queries` signal, which compares custom PromQL results, one observation per query window.
 //!
-//! It decides at the end of the bake, because a rare event can be compared only at equal shares. A
-//! query that fails stops any step before that, so that a wrong query is found at a low share.
+//! Values are compared at the end of the bake, because rare events are only comparable at equal
+//! shares. A query error blocks earlier steps too, so that mistakes surface at a low share.
 
 use std::collections::BTreeMap;
 
@@ -20,20 +20,19 @@ use crate::step::{OBSERVATIONS_MIN, Phase};
 #[derive(Debug)]
 pub(super) struct Queries {
     means: Means,
-    /// The results so far, by the name of the query.
+    /// Results so far, by query name.
     windows: BTreeMap<String, Windows>,
 }
 
-/// What the windows of one query have returned in this step.
+/// Summary of one query's results in this step.
 #[derive(Clone, Debug, Default)]
 struct Windows {
-    /// The number of windows that had values.
+    /// Number of windows that returned data.
     count: usize,
-    /// Whether the canary could have been worse in any window. That is not so if a value must not
-    /// fall and is 0 for the control, because no value falls below 0. A misspelled metric causes
-    /// that case.
+    /// Whether any window could have shown a regression. This stays `false` if a must-not-fall
+    /// query is always 0 for the control, as happens with a misspelled metric.
     can_be_worse: bool,
-    /// The problem of the last window, if it had no values.
+    /// The last window's error, if it returned no data.
     problem: Option<QueryError>,
 }
 
@@ -45,7 +44,7 @@ impl Queries {
         }
     }
 
-    /// Why a query keeps the step from passing.
+    /// Returns the query problem that is blocking the step, if any.
     fn blocker(&self, context: &Context<'_>, name: &str) -> Option<QueryError> {
         let Windows {
             count,

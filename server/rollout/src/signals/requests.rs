@@ -1,4 +1,5 @@
-//! The signal `calls`: the canary can be observed, and it serves its share of enough calls.
+//! The `traffic` signal, which checks that the canary is observable, receives enough requests and
+//! serves its share of them.
 
 use prost::Message;
 use trimtab_load::load::Load;
@@ -14,34 +15,33 @@ use crate::sides::Sides;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, LONG_WINDOW, Phase, SETTLING, intervals_for};
 
-/// A step needs so many calls to the canary, or more time.
+/// Number of canary requests below which a step is extended.
 const REQUESTS_MIN: u64 = 20;
 
-/// For its weight, the canary must serve this part of what the control serves.
+/// Minimum ratio of canary traffic to control traffic, after adjusting for their weights.
 const SERVED_MIN: f64 = 0.8;
 
-/// The comparison of shares remembers at least so many calls, because fewer show nothing.
+/// Expected request count above which the totals start to decay. Smaller samples are too noisy.
 const EXPECTED_MIN: f64 = 500.0;
 
-/// The sums are over the last minutes of this step. They leave out sticky calls, because one user
-/// can make most of them.
+/// Decaying traffic totals for this step.
+///
+/// Sticky requests are excluded because a single user can dominate them.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Requests {
-    /// The calls that the canary has served, and those that its whole share would have been.
+    /// Requests that the canary served (`total`) and that its share predicts (`requests`).
     #[prost(message, required, tag = "1")]
     served: Tally,
-    /// The calls that the canary would be expected to have, if it served only [`SERVED_MIN`] of its
-    /// share.
+    /// Expected canary request count at [`SERVED_MIN`] of its share.
     #[prost(double, tag = "2")]
     minimum: f64,
-    /// The variance of the number of calls in `minimum`.
+    /// Variance of the count in `minimum`.
     #[prost(double, tag = "3")]
     variance: f64,
-    /// The number of intervals in which the canary has served too few calls, since that suspicion
-    /// began.
+    /// Intervals in which the canary fell short since it came under suspicion.
     #[prost(uint32, tag = "4")]
     shortfall_intervals: u32,
-    /// The value of `served` when it last fell short, while the canary is still suspected.
+    /// The value of `served` at the last shortfall, or `None` if the canary isn't suspected.
     #[prost(message, optional, tag = "6")]
     shortfall: Option<Tally>,
 }
@@ -77,7 +77,7 @@ impl Comparison for Requests {
         };
 
         let requests = context.requests.map(|requests| Some(requests as f64));
-        assessment.metrics = vec![metric("in the step", MetricUnit::Count, requests, None)];
+        assessment.metrics = vec![metric("requests in step", MetricUnit::Count, requests, None)];
         assessment
     }
 
@@ -107,8 +107,8 @@ impl Requests {
         let canary_requests = started_requests(canary);
         let total_requests = canary_requests + started_requests(control);
         let share = context.step.fraction();
-        // The odds that a counted call is one of the canary. They follow from the shares, and from
-        // the fraction of each release's calls that is counted.
+        // Compute the odds that an observed request went to the canary, given each release's share
+        // and scrape coverage.
         let odds = share / (1.0 - share) * canary.coverage / control.coverage;
         let [expected, minimum] = [odds, SERVED_MIN * odds].map(|odds| odds / (1.0 + odds));
 
@@ -127,15 +127,15 @@ impl Requests {
             self.shortfall_intervals += 1;
             self.shortfall = Some(self.served);
         } else if surplus > noise || self.shortfall_intervals < SETTLING {
-            // A short shortfall ends as soon as the calls are within the noise. After a shortfall
-            // has lasted, only clearly enough calls end the suspicion.
+            // A brief shortfall clears once traffic is back within the noise, but a sustained one
+            // requires a significant surplus.
             self.shortfall_intervals = 0;
             self.shortfall = None;
         }
     }
 }
 
-/// The calls that have begun in an interval, without the sticky ones.
+/// Estimates how many non-sticky requests started during an interval.
 fn started_requests(sample: &Sample) -> f64 {
     let ended = Load {
         requests: sample.load.requests + sample.cold_start_failures,
@@ -166,7 +166,8 @@ fn assess_missing_traffic(context: &Context<'_>) -> Option<Assessment> {
         return Some(Assessment::new(Classification::Skipped, NoData::NoTraffic));
     }
 
-    // A service that has never had a call is held after five minutes, because no wait will help.
+    // If the service has never had traffic, waiting won't help. Suspecting it at this point leads
+    // to a hold after five minutes in total.
     let classification = if clock.idle_intervals > LONG_WINDOW - SETTLING {
         Classification::Suspected
     } else {
@@ -178,9 +179,10 @@ fn assess_missing_traffic(context: &Context<'_>) -> Option<Assessment> {
     Some(assessment)
 }
 
-/// The answer if the canary's calls come from scrapes that cannot be used. With several workers on
-/// one port, a scrape counts only the calls of one worker. And a sum over workers falls when one of
-/// them crashes.
+/// Skips the signal if the canary's request counts come from unreliable scrapes.
+///
+/// With several workers on one port, each scrape only sees one worker's requests. Counters that are
+/// summed across workers drop when one crashes.
 fn assess_unusable_counts(context: &Context<'_>) -> Option<Assessment> {
     let is_unusable = context.origin == Origin::Instances && context.metrics.canary.is_unusable;
     is_unusable.then(|| {
@@ -189,9 +191,10 @@ fn assess_unusable_counts(context: &Context<'_>) -> Option<Assessment> {
     })
 }
 
-/// The answer if the canary has had too few calls in this step. After five times the planned time
-/// of a step, or after five minutes, the step passes with fewer calls. But a canary that has had no
-/// call at all does not get a large share.
+/// Blocks the step while the canary has received too few requests.
+///
+/// The minimum is waived after five minutes or five times the step duration, whichever comes first.
+/// Advancing to a large share still requires at least one request.
 fn too_few_in_step(context: &Context<'_>) -> Option<Assessment> {
     let plan = &context.rollout.plan;
     let requests = context.requests.canary;
@@ -200,8 +203,8 @@ fn too_few_in_step(context: &Context<'_>) -> Option<Assessment> {
     }
 
     let is_next_safe = plan.share(context.step.index + 1) <= SAFE_SHARE_MAX;
-    // The next share is still small, and the comparison with the baseline guards it. So a quiet
-    // service does not have to wait for calls here.
+    // A low-traffic service needn't wait if the next share is small and the baseline comparison
+    // protects it.
     if is_next_safe && context.has_baseline {
         return None;
     }

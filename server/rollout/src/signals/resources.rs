@@ -1,5 +1,5 @@
-//! The sources of `cpu`, `outbound-requests`, `resource-growth` and `counters`. They read what the instances
-//! count themselves.
+//! The `cpu`, `outbound-requests`, `resource-growth` and `counters` signals, which are based on
+//! instance metrics.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +18,11 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::Tally;
 
-/// The idle work of a process counts as CPU time too. So the instances of both releases must have
-/// the same load, within this factor.
+/// Maximum ratio between the releases' per-instance loads for a CPU comparison. Background work
+/// skews CPU time per request when the loads differ.
 const LOAD_FACTOR: f64 = 1.5;
 
-/// The levels that are checked for a leak.
+/// Gauges that are checked for leaks.
 const GAUGES: [GaugeCheck; 3] = [
     GaugeCheck {
         metric: Metric::Files,
@@ -44,20 +44,20 @@ const GAUGES: [GaugeCheck; 3] = [
     },
 ];
 
-/// The margin of the threshold for the rate of failed outgoing calls: one percentage point.
+/// Threshold margin for the error rate of outgoing requests: one percentage point.
 const ERROR_RATE_MARGIN: f64 = 0.01;
 
-/// How one level is checked for a leak.
+/// Leak detection parameters for one gauge.
 struct GaugeCheck {
     metric: Metric,
     unit: MetricUnit,
-    /// The factor on the ratio of the plan's threshold.
+    /// Multiplier on the plan's threshold ratio.
     ratio_factor: f64,
-    /// The least rise that can be a leak. The rise must also be a tenth of the control's level.
+    /// Minimum growth that counts as a leak. It must also exceed 10% of the control's value.
     increase_min: f64,
 }
 
-/// The observed means, or the reason why there are none.
+/// An interval's samples, or the reason there are none.
 type Observations = Result<Vec<MeanSample>, NoData>;
 
 pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
@@ -72,7 +72,7 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
     }
 
     let mut rule = Rule::new(
-        "CPU for a call",
+        "CPU per request",
         Quantity::Cpu,
         MetricUnit::Milliseconds,
         settings.threshold,
@@ -89,8 +89,10 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
     })])
 }
 
-/// A cold cache can cause one more outgoing call for each call, which the margin allows. The
-/// metrics of the instances may have only the calls to a database, so the reported calls count too.
+/// Samples outgoing requests per request served, and their error rate.
+///
+/// Load reports are used alongside instance metrics, which may only cover database traffic. The
+/// default margin allows for one extra outgoing request caused by a cold cache.
 pub(super) fn outgoing_requests(
     context: &Context<'_>,
     interval: &Interval,
@@ -117,7 +119,7 @@ fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<
 
     let observed = services.into_iter().flat_map(|service| {
         let requests = |side| outgoing[side].get(service).copied().unwrap_or_default();
-        let noun = format!("calls to {service}");
+        let noun = format!("requests to {service}");
         let per_request_tally = |side| {
             Tally::new(
                 requests(side).requests as f64,
@@ -158,8 +160,7 @@ fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Obse
     require_any(observed, NoData::NoOutgoingSeries)
 }
 
-/// Looks for leaks. A level is worse only if it is high and still rises, so that a pool or a cache
-/// that has filled passes.
+/// Checks for leaks. A gauge must be both high and still growing, so a full pool or cache passes.
 pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
     let observed = GAUGES.into_iter().filter_map(|check| {
@@ -196,7 +197,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
         let mut observed = per_request(&counter.series, metric, releases, settings.threshold);
         observed.rule.must_not_fall = counter.must_not_fall;
 
-        // Many exporters create a series when it first counts, so a missing one counts as 0.
+        // Many exporters create series lazily, so a missing one counts as 0.
         let missing = match releases.map(|release| release.window.counters.get(&metric)) {
             Sides {
                 canary: None,
@@ -214,7 +215,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
     Ok(observed.collect())
 }
 
-/// The metrics of both releases, or the reason why they cannot be compared.
+/// Returns both releases' metrics, or the reason they can't be compared.
 fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a ReleaseMetrics>, NoData> {
     let releases = context.metrics.as_ref();
     let mut unusable = Side::BOTH
@@ -283,8 +284,8 @@ fn observe(
     detail(rule, releases.map(tally))
 }
 
-/// Observes a mean as a detail, which needs stronger proof. A few events can decide such a mean,
-/// just as a few calls can decide the mean of one method.
+/// Creates a sample with `Scope::Detail`, which requires stronger evidence because a few events can
+/// dominate the mean.
 fn detail(rule: Rule, tallies: Sides<Tally>) -> MeanSample {
     let scope = Scope::Detail;
     let sides = tallies.map(Into::into);
@@ -292,7 +293,7 @@ fn detail(rule: Rule, tallies: Sides<Tally>) -> MeanSample {
     MeanSample { rule, sides }
 }
 
-/// Fails with the reason `otherwise` if nothing was observed.
+/// Returns `Err(otherwise)` if `observed` is empty.
 fn require_any(observed: Vec<MeanSample>, otherwise: NoData) -> Observations {
     if observed.is_empty() {
         Err(otherwise)

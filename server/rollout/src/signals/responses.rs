@@ -1,8 +1,8 @@
-//! The signal `responses`: the canary's responses have the traits that those of the control nearly
-//! always have. It finds wrong responses with the status 200.
+//! The `responses` signal, which catches incorrect responses that have a success status.
 //!
-//! Callers sample the responses, and report which usual traits each sample lacks. For each method,
-//! status and trait, that is a count like the failed calls, with the same sequential test.
+//! Callers learn which features the control's responses almost always include, and report any that
+//! are missing from sampled responses. Each combination of method, status and feature then goes
+//! through the same sequential test as the error rate.
 
 mod findings;
 
@@ -27,28 +27,29 @@ use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 use crate::step::{MINUTE, Phase};
 
-/// The most pairs of a method and a status, and the most traits of each, that are compared.
+/// Limits on the number of `(method, status)` pairs, and on the features tracked for each.
 const KINDS_MAX: usize = 5 * METHODS_MAX;
 const FEATURES_MAX: usize = 32;
 
-/// The samples of one release are dropped if so many kinds of them wait for the other release.
+/// Maximum number of sample rows buffered for one release while waiting for the other.
 const PENDING_MAX: usize = 256;
 
-/// A checkpoint is stored often and must be small. So it keeps at most this many traits, and this
-/// many parts of each trait.
+/// Maximum number of features, and of segments per feature, in a checkpoint. Checkpoints are
+/// written often, so they must stay small.
 const STORED_MAX: usize = 3;
 
-/// Evidence that has risen is stored at once if it is above this value.
+/// Evidence level above which every increase is checkpointed immediately.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
 
-/// The control has lost a trait if it lacks it so much more often than the canary. The margin is
-/// wide, because a healthy control may lack a usual trait that the canary always sends.
+/// Threshold for how much more often the control may omit a feature than the canary.
+///
+/// The margin is wide because a healthy control may sometimes omit what the canary always sends.
 const CONTROL_MISSING_THRESHOLD: Threshold = Threshold::new(1.5, 0.25);
 
-/// A rarely used method can lack an optional feature in fewer samples than this by accident.
+/// Minimum number of samples missing a feature. With fewer, the feature may just be optional.
 const MISSING_MIN: f64 = 4.0;
 
-/// A sum that is multiplied by this in each interval remembers about a minute.
+/// Per-interval decay factor that gives a sum a memory of about a minute.
 const RECENT_DECAY: f64 = 1.0 - 1.0 / MINUTE as f64;
 
 #[derive(Debug)]
@@ -58,37 +59,36 @@ pub(super) struct Responses {
     kinds: BTreeMap<(String, Status), Kind>,
     outliers: Outliers,
     step: StepTotals,
-    /// The methods of the canary in this step, and whether each has had a sample.
+    /// Methods that the canary served in this step, and whether each was sampled.
     methods: BTreeMap<String, bool>,
 }
 
-/// The responses with one method and status.
+/// State for the responses that share a method and status.
 #[derive(Debug)]
 struct Kind {
-    /// Samples wait here until both releases have one.
+    /// Samples buffered until both releases have at least one.
     pending: Sides<Samples>,
-    /// The count of a header that no sample has lacked. When a sample first lacks a header, the
-    /// count of that header begins as a copy of this one, and so includes the earlier samples.
+    /// The count for a header that has never been missing. It's cloned the first time a header goes
+    /// missing, so that the header's count includes the earlier samples.
     never_missing: Count,
-    /// The same as `never_missing`, for the fields of a body.
+    /// Like `never_missing`, but for body fields.
     never_missing_field: Count,
     features: BTreeMap<String, Count>,
-    /// The recent samples that lack each trait.
+    /// How often each feature was missing from recent samples.
     recent: BTreeMap<String, Sides<Tally>>,
-    /// The recent part of this method in the control's calls.
+    /// This method's recent share of the control's traffic.
     traffic_fraction: Tally,
 }
 
-/// What was seen of the canary in this step.
+/// The canary's sample totals for this step.
 #[derive(Clone, PartialEq, Message)]
 struct StepTotals {
-    /// The number of the canary's samples.
     #[prost(uint64, tag = "1")]
     samples: u64,
-    /// The number of the canary's samples whose fields were compared.
+    /// Samples whose body fields were checked.
     #[prost(uint64, tag = "2")]
     with_fields: u64,
-    /// An estimate of the canary's calls whose response lacked a trait.
+    /// Estimated number of responses that were missing a feature.
     #[prost(message, required, tag = "3")]
     bad_responses: Tally,
 }
@@ -99,14 +99,14 @@ struct State {
     step: StepTotals,
     #[prost(message, repeated, tag = "2")]
     features: Vec<StoredFeature>,
-    /// The traits that the control has lost. Without them, a new leader would roll back to a broken
-    /// control before it has samples. All are stored, because their sum decides. A healthy control
-    /// has none.
+    /// Features missing from the control, saved so that a new leader doesn't roll back to a broken
+    /// control before it has samples. The list is normally empty, and isn't truncated because the
+    /// decision depends on its total.
     #[prost(message, repeated, tag = "3")]
     missing_in_control: Vec<MissingFeature>,
 }
 
-/// A trait that the control has lost in one kind of response, and that the canary still has.
+/// A feature that is missing from the control's responses but not from the canary's.
 #[derive(Clone, PartialEq, Message)]
 struct MissingFeature {
     #[prost(string, tag = "1")]
@@ -115,7 +115,7 @@ struct MissingFeature {
     status: u32,
     #[prost(string, tag = "3")]
     name: String,
-    /// The recent samples of each release that lack the trait.
+    /// How often the feature was missing from each release's recent samples.
     #[prost(message, required, tag = "4")]
     canary: Tally,
     #[prost(message, required, tag = "5")]
@@ -136,7 +136,7 @@ struct StoredFeature {
     count: Count,
 }
 
-/// One trait of one kind of response.
+/// A response feature for a specific method and status.
 #[derive(Clone, Copy)]
 struct Feature<'a> {
     method: &'a str,
@@ -226,7 +226,7 @@ impl Responses {
                 Status::from_number(lost_feature.status),
             );
             let kind = kinds.entry(key).or_insert_with(Kind::new);
-            // Only a trait with a count is compared again, and so can recover.
+            // The feature needs a count, or it would never be reevaluated and couldn't recover.
             let count = kind.features.entry(lost_feature.name.clone());
             count.or_insert_with(|| kind.never_missing.clone());
             kind.recent.insert(
@@ -266,8 +266,7 @@ impl Responses {
         self.add_methods(&canary_samples, &interval.sides.canary);
     }
 
-    /// Adds the samples of an interval to the pending ones of their kinds. Returns those of the
-    /// canary.
+    /// Buffers an interval's samples by method and status, and returns the canary's samples.
     fn add_pending(&mut self, context: &Context<'_>, interval: &Interval) -> Samples {
         let mut canary_samples = Samples::default();
         for side in Side::BOTH {
@@ -282,7 +281,7 @@ impl Responses {
                 sample_key
                     .missing_features
                     .retain(|name| !self.settings.ignores(name));
-                // The only instance of a release must not be left out as an outlier.
+                // Never exclude a release's only instance as an outlier.
                 if context.ready[side].len() <= 1 {
                     sample_key.instance = None;
                 }
@@ -297,7 +296,7 @@ impl Responses {
         canary_samples
     }
 
-    /// Records the methods of the canary, and whether each has had a sample.
+    /// Records which methods the canary served, and whether each was sampled.
     fn add_methods(&mut self, samples: &Samples, requests: &Sample) {
         let with_successes = requests
             .table
@@ -316,7 +315,7 @@ impl Responses {
         }
     }
 
-    /// Sums up the traits that the control has lost.
+    /// Estimates how much of the control's traffic is affected by missing features.
     fn control_loss(&self) -> Option<ControlFeatureLoss> {
         let first = self.missing_in_control().next()?;
         let fractions = self.missing_in_control().filter_map(|lost_feature| {
@@ -331,7 +330,8 @@ impl Responses {
         })
     }
 
-    /// Returns at most one trait for each kind of response, so that no call counts twice.
+    /// Returns the features missing from the control, at most one per method and status to avoid
+    /// double counting.
     fn missing_in_control(&self) -> impl Iterator<Item = MissingFeature> {
         self.kinds.iter().filter_map(|((method, status), kind)| {
             let (name, missing) = kind.recent.iter().find(|(_, missing)| {
@@ -349,7 +349,7 @@ impl Responses {
         })
     }
 
-    /// The traits that any sample has lacked. The one with most evidence is first.
+    /// Returns every feature that was missing from a sample, strongest evidence first.
     fn ranked(&self) -> Vec<Feature<'_>> {
         let features = self.kinds.iter().flat_map(|((method, status), kind)| {
             kind.features.iter().map(|(name, count)| Feature {
@@ -369,16 +369,16 @@ impl Responses {
         let strongest = counts
             .map(|count| count.test.evidence())
             .fold(0.0, f64::max);
-        // Each method of each service is another chance for a false rollback. So the evidence is
-        // divided by the number of methods and services (a Bonferroni correction).
+        // Apply a Bonferroni correction, since each method of each service is another opportunity
+        // for a false rollback.
         self.weight * strongest / (METHODS_MAX * context.rollout.canaries.len()) as f64
     }
 }
 
-/// Whether a step should wait for more samples of a feature.
+/// Returns whether the step should wait for more samples of a feature.
 fn may_be_missing(context: &Context<'_>, count: &Count) -> bool {
-    // A bake can end with too few samples for significance. It still mustn't pass while most of
-    // them lack the feature.
+    // Even with too few samples for significance, a bake must not pass while most of them lack the
+    // feature.
     let canary = count.step.canary.without_outlier();
     let is_mostly_missing = canary.total >= MISSING_MIN
         && count
@@ -404,7 +404,7 @@ impl Kind {
         }
     }
 
-    /// Adds the pending samples to the count of each trait, once both releases have a sample.
+    /// Adds the buffered samples to each feature's count, once both releases have some.
     fn compare_pending(&mut self, settings: &Settings) {
         let Sides { canary, control } = self.pending.as_ref().map(|samples| samples.rows().len());
         if canary == 0 || control == 0 {
@@ -430,7 +430,7 @@ impl Kind {
             }
         }
 
-        // A body that was not read says nothing about its fields, so it is no sample of a field.
+        // For body fields, only count samples whose body was inspected.
         let add = |feature_count: &mut Count, is_field: bool, name: Option<&String>| {
             let missing = samples.as_ref().map(|side| {
                 let rows = side
@@ -474,8 +474,8 @@ impl StepTotals {
             *by_method.entry(&sample_key.method).or_default() += tally;
         }
 
-        // A frequent method has no more samples than a rare one. So the samples of each method are
-        // scaled to its calls, or rare methods would weigh too much in the estimate.
+        // Busy methods aren't sampled more often than rare ones, so weight each method by its
+        // traffic.
         for (method, missing) in by_method {
             let sums: Sums = requests.table.rows_for(method).iter().sum();
             self.bad_responses += missing.scaled_to(sums.requests as f64);
@@ -487,7 +487,7 @@ fn is_field(name: &str) -> bool {
     name.starts_with("field ")
 }
 
-/// Counts the samples for which `is_missing` holds, with their instances and their sets of users.
+/// Tallies the samples that match `is_missing`, segmented by instance and bucket set.
 fn count<'a>(
     samples: impl Iterator<Item = (&'a SampleKey, u64)>,
     is_missing: impl Fn(&SampleKey) -> bool,

@@ -1,7 +1,9 @@
-//! The signal `restarts`: instances of the canary end no more often than those of the control.
+//! The `restarts` signal, which checks whether canary instances crash more often than the
+//! control's.
 //!
-//! The registry records the restarts. They are joined into *events*, because one machine can take
-//! several instances with it. The evidence is a likelihood ratio of which release each event hit.
+//! The registry records each restart. Restarts that occur close together are grouped into one
+//! *event*, since a machine failure can take down several instances. The evidence is a likelihood
+//! ratio based on which release each event affected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,25 +20,25 @@ use crate::interval::Interval;
 use crate::sides::{Side, Sides};
 use crate::step::{self, LONG_WINDOW, Phase};
 
-/// Ends of different instances within this time of the first are one event.
+/// Exits of different instances within this time of the first count as one event.
 const EVENT_WINDOW: Duration = Duration::from_secs(30);
 
-/// The alternative: an instance of the canary ends so many times as often.
+/// The alternative hypothesis: canary instances exit this many times as often as the control's.
 const RATIO: f64 = 20.0;
 
-/// A small canary is expected to have at least this part of the events, because one event can end
-/// many instances of a large control.
+/// Lower bound on the canary's expected share of events. Instance counts alone would understate it,
+/// because one event can cover many instances of a large control.
 const EVENT_FRACTION_MIN: f64 = 0.25;
 
-/// The step waits while the canary has had at least this many events, and more than this many times
-/// the expected number.
+/// The step waits if the canary has at least this many events, and exceeds the expected count by
+/// more than this factor.
 const EVENTS_MIN: i32 = 3;
 
 #[derive(Debug)]
 pub(super) struct Restarts {
-    /// The weight of this signal's evidence among all counts.
+    /// This signal's share of the false rollback budget.
     weight: f64,
-    /// The most instances that each release has had at one time.
+    /// Each release's peak instance count.
     instances: Sides<usize>,
 }
 
@@ -59,7 +61,7 @@ impl Comparison for Restarts {
         let restarts = context.canary.restarts.iter();
         let (canary, control): (Vec<_>, Vec<_>) = restarts.partition(|restart| restart.is_canary);
         let counts = Sides::new(canary.len(), control.len()).map(|count| Some(count as f64));
-        let metrics = vec![metric("in the rollout", MetricUnit::Count, counts, None)];
+        let metrics = vec![metric("rollout total", MetricUnit::Count, counts, None)];
         let Some(last) = canary.last() else {
             return Assessment {
                 metrics,
@@ -84,7 +86,7 @@ impl Comparison for Restarts {
         };
         let is_one_instance = counted_restarts.is_empty();
 
-        // One restart is no evidence of a bad release, so the first event does not count.
+        // Ignore the first event, since a single restart doesn't indicate a bad release.
         let counted_events = (events(&counted_restarts) - 1).max(0);
         let likelihood_ratio = RATIO.powi(counted_events)
             / (RATIO * fraction + 1.0 - fraction).powi(counted_events + events(&control));
@@ -95,7 +97,7 @@ impl Comparison for Restarts {
         } else if !is_excessive {
             Classification::Pass
         } else if context.step.phase == Phase::FullTraffic {
-            // A shipped release needs no proof, because it only steps back.
+            // At 100%, failing only causes a step back, so weaker evidence is enough.
             Classification::WorseCount
         } else if is_one_instance {
             Classification::Suspected
@@ -110,13 +112,13 @@ impl Comparison for Restarts {
     }
 }
 
-/// Counts the events that these restarts belong to.
+/// Groups restarts into events, and returns the number of events.
 fn events(restarts: &[&Restart]) -> i32 {
     let mut events = 0;
     let mut started = Timestamp::UNIX_EPOCH;
     let mut ended = BTreeSet::new();
     for Restart { instance, exit, .. } in restarts {
-        // A second end of one instance is always a new event.
+        // A second exit of the same instance always starts a new event.
         if events == 0 || exit.at.abs_diff(started) > EVENT_WINDOW || ended.contains(instance) {
             events += 1;
             started = exit.at;
@@ -127,8 +129,7 @@ fn events(restarts: &[&Restart]) -> i32 {
     events
 }
 
-/// Drops restarts of the worst instance, until it has no more than the next worst one. The machine
-/// of that instance may be faulty, which says nothing about the release.
+/// Caps the worst instance's restarts at the runner-up's count, in case its machine is faulty.
 fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
     let mut counts = by_instance(restarts);
     let mut sorted: Vec<usize> = counts.values().copied().collect();

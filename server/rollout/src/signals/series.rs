@@ -1,7 +1,7 @@
-//! One mean of both releases in the last minutes, and its comparison.
+//! Compares one mean between the releases over a sliding window.
 //!
-//! A mean is beyond its threshold by its value over the window. The sign test then decides whether
-//! chance explains that. Its last minutes show whether the canary is still warming up.
+//! If the mean crosses its threshold, the sign test decides whether the difference is significant,
+//! and the recent trend shows whether the canary is still warming up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -17,54 +17,56 @@ use crate::statistics::tally::{Breakdown, Segment, Tally};
 use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
 use crate::warm_up;
 
-/// Significance levels for an overall mean. The sign test can't see a problem that is confined to a
-/// few intervals, so a mean beyond its threshold is inconclusive whatever its p-value.
+/// Significance levels for an overall mean.
+///
+/// The sign test misses problems confined to a few intervals, so a mean that crosses its threshold
+/// is always at least inconclusive.
 const ALPHAS: SignificanceLevels = SignificanceLevels {
     inconclusive: f64::INFINITY,
     worse: 1e-4,
 };
 
-/// The limits for a detail. A service has dozens of details, and each is tested again and again.
-/// So the limits are stricter, or some detail would reach them by chance.
+/// Significance levels for percentiles, methods and other details. They're stricter because dozens
+/// of details are tested repeatedly.
 const DETAIL_ALPHAS: SignificanceLevels = SignificanceLevels {
     inconclusive: 1e-3,
     worse: 1e-5,
 };
 
-/// The results of the sign test below which a mean is inconclusive, and below which it is worse.
+/// Sign test p-values below which a mean is classified as inconclusive or worse.
 struct SignificanceLevels {
     inconclusive: f64,
     worse: f64,
 }
 
-/// How one mean is named and compared.
+/// Describes how to label and compare a mean.
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
-    /// The name of the mean in the verdict.
+    /// The name shown in the verdict.
     pub(super) name: String,
     pub(super) quantity: Quantity,
     pub(super) unit: MetricUnit,
     pub(super) threshold: Threshold,
     pub(super) must_not_fall: bool,
     pub(super) scope: Scope,
-    /// The mean is computed from the observations that are younger than this many intervals.
+    /// Only observations less than this many intervals old contribute to the mean.
     pub(super) ages: u32,
-    /// An amount that is added to the threshold of a mean that must not rise.
+    /// Extra tolerance added to the threshold. Ignored if `must_not_fall` is set.
     pub(super) allowance: f64,
-    /// The highest classification that the mean can have now, and the reason.
+    /// A cap on the classification's severity, and the reason for it.
     pub(super) caveat: Option<(Classification, Caveat)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Scope {
     AllRequests,
-    /// A value that few calls decide, such as a percentile.
+    /// A value that a few requests can dominate, such as a percentile.
     Detail,
-    /// A detail whose name is that of a method.
+    /// Like `Detail`, for a single method. The rule's name is the method name.
     Method,
 }
 
-/// The result for one mean.
+/// The result of comparing one mean.
 #[derive(Debug)]
 pub(super) struct MeanComparison {
     pub(super) rule: Rule,
@@ -72,41 +74,44 @@ pub(super) struct MeanComparison {
     pub(super) classification: Classification,
     /// Whether the window has enough observations to show a difference.
     pub(super) has_enough_data: bool,
-    /// Why the classification is not what the values suggest.
+    /// Why the classification differs from what the values suggest.
     pub(super) caveat: Option<Caveat>,
 }
 
-/// The values that [`Rule::compare`] needs.
+/// A data source for [`Rule::compare`].
 pub(super) trait Measurements {
-    /// The values over the observations whose age, in intervals, is in this range.
+    /// Aggregates the observations whose age in intervals is within `ages`.
     fn values(&self, ages: Range<u32>) -> Option<Sides<f64>>;
 
-    /// The number of observations.
+    /// Returns the number of observations.
     fn count(&self) -> usize;
 
-    /// The values of each observation, for the sign test. `threshold` is that of the window.
+    /// Returns per-observation values for the sign test, given the whole window's `threshold`.
     fn observations(&self, threshold: f64) -> Vec<Sides<f64>>;
 }
 
-/// The observations of one mean. An observation is one interval, or as many as it takes until both
-/// releases have had a call.
+/// A sliding window of observations of one mean.
+///
+/// Each observation spans as many intervals as it takes for both releases to receive traffic.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     pending: Sides<Breakdown>,
-    /// The observations, oldest first, each with the interval in which it ended.
+    /// Observations and the intervals in which they completed, oldest first.
     window: VecDeque<(u32, Observation)>,
 }
 
-/// The calls of both releases in the same time, scaled to the same number of calls. So a sum of
-/// observations compares the releases over the same times and the same mix of methods.
+/// Both releases' tallies for the same period, scaled to the same request count.
+///
+/// The scaling ensures that a sum of observations weights each period and method equally for both
+/// releases.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Observation {
     all: Sides<Tally>,
-    /// For each set of sticky users that had calls, the tallies without that set.
+    /// For each bucket set with traffic, the tallies excluding that set.
     without: BTreeMap<Segment, Sides<Tally>>,
 }
 
-/// A series at some time, perhaps without one set of sticky users.
+/// A series as of a given interval, optionally excluding one bucket set.
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     series: &'a Series,
@@ -117,7 +122,7 @@ pub(super) struct View<'a> {
 // === impl Rule ===
 
 impl Rule {
-    /// Creates the rule of a mean over all calls that must not rise.
+    /// Creates a rule for an overall mean for which higher is worse.
     pub(super) fn new(
         name: &str,
         quantity: Quantity,
@@ -137,7 +142,8 @@ impl Rule {
         }
     }
 
-    /// Compares the canary's mean with its threshold. `None` without observations.
+    /// Compares the canary's mean with the threshold, or returns `None` if there are no
+    /// observations.
     pub(super) fn compare(
         &self,
         context: &Context<'_>,
@@ -155,8 +161,8 @@ impl Rule {
         };
 
         if let Some((highest, reason)) = &self.caveat {
-            // A missing series counts as 0. So if the caveat says that the mean cannot be judged,
-            // two zeros are no proof that it passes.
+            // Missing series read as 0, so two zeros must not count as a pass when the caveat says
+            // to skip the comparison.
             let has_no_data = values == Sides::default() && *highest == Classification::Skipped;
             if exceeds_threshold && classification >= *highest || has_no_data {
                 classification = *highest;
@@ -177,8 +183,9 @@ impl Rule {
         })
     }
 
-    /// Classifies `values` that are beyond their threshold, by how well chance explains them. Also
-    /// returns a remark if they pass.
+    /// Classifies `values` that crossed the threshold according to their statistical significance.
+    ///
+    /// An insignificant difference passes with a caveat.
     fn classify_excess(
         &self,
         context: &Context<'_>,
@@ -225,8 +232,7 @@ impl Rule {
         }
     }
 
-    /// Swaps the values of a mean that must not fall, so that a higher value of the canary is
-    /// always worse.
+    /// Swaps the sides of a must-not-fall mean, so that `canary > control` always means worse.
     fn higher_is_worse(&self, values: Sides<f64>) -> Sides<f64> {
         if self.must_not_fall {
             Sides::new(values.control, values.canary)
@@ -235,7 +241,7 @@ impl Rule {
         }
     }
 
-    /// Whether the canary has been warm for some minutes, and has not improved in them.
+    /// Returns whether the regression has persisted after warm-up without improving.
     fn is_sustained(&self, context: &Context<'_>, measurements: &impl Measurements) -> bool {
         let minutes = measurements
             .values(0..TREND)
@@ -254,7 +260,7 @@ impl Rule {
 // === impl Series ===
 
 impl Series {
-    /// Adds an interval. Returns the observation that it completes.
+    /// Records an interval, and returns the observation that it completes, if any.
     pub(super) fn add(&mut self, now: u32, interval: &Sides<Breakdown>) -> Option<&Observation> {
         for side in Side::BOTH {
             self.pending[side].merge(&interval[side], 1.0);
@@ -288,8 +294,8 @@ impl Series {
             self.window.push_back((now, observation));
         }
 
-        // Old observations are dropped, but only down to twice the minimum. Otherwise a quiet
-        // service would never have enough of them for the sign test.
+        // Keep at least twice the minimum number of observations regardless of age, or a
+        // low-traffic service would never have enough for the sign test.
         while let Some((oldest, _)) = self.window.front()
             && self.window.len() > 2 * OBSERVATIONS_MIN
             && (now - oldest >= LONG_WINDOW || self.window.len() > LONG_WINDOW as usize)
@@ -298,8 +304,10 @@ impl Series {
         }
     }
 
-    /// One user is not the release. So a mean that is beyond its threshold is compared again,
-    /// without the set of sticky users that speaks most against the canary.
+    /// Compares the releases according to `rule`.
+    ///
+    /// A mean that crosses the threshold is rechecked without the canary's worst bucket set, so
+    /// that a single sticky user can't fail a release.
     pub(super) fn compare(&self, context: &Context<'_>, rule: &Rule) -> Option<MeanComparison> {
         let comparison = rule.compare(context, &self.view(context, None))?;
         if !comparison.metric.exceeds_threshold {
@@ -318,7 +326,7 @@ impl Series {
         Some(rest)
     }
 
-    /// The view in which the canary does best.
+    /// Returns the view in which the canary compares best, excluding at most one bucket set.
     pub(super) fn most_favorable_view(&self, context: &Context<'_>, rule: &Rule) -> View<'_> {
         let segments: BTreeSet<&Segment> = self
             .window
@@ -351,8 +359,8 @@ impl Series {
     }
 }
 
-/// Gives both releases the same weight. It is half the harmonic mean of their calls, as in the
-/// estimator of Mantel and Haenszel (1959).
+/// Scales both tallies to the same weight: half the harmonic mean of their request counts, as in
+/// the Mantel-Haenszel estimator (1959).
 fn matched(tallies: Sides<Tally>) -> Sides<Tally> {
     let Sides { canary, control } = tallies.map(|tally| tally.requests);
     let weight = canary * control / (canary + control).max(f64::MIN_POSITIVE);
@@ -366,7 +374,8 @@ impl Observation {
         let add = |sum: &mut Sides<Tally>, more: Sides<Tally>| {
             *sum = Sides::from_fn(|side| sum[side] + more[side]);
         };
-        // A set that is new here has had no calls so far, so the sum without it is the whole sum.
+        // A new bucket set has contributed nothing so far, so the sum without it starts at the full
+        // sum.
         for segment in other.without.keys() {
             self.without.entry(*segment).or_insert(self.all);
         }

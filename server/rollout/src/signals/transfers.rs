@@ -1,5 +1,5 @@
-//! The sources of `in-flight` and `response-size`. They find responses that never end, and empty pages with
-//! the status 200.
+//! The `in-flight` and `response-size` signals, which catch hung responses and empty pages served
+//! with status 200.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use crate::sides::Sides;
 use crate::statistics::tally::{Breakdown, Tally};
 use crate::step::interval_seconds;
 
-/// The calls in flight. Those of the control are scaled to the calls of the canary.
+/// Samples in-flight requests, scaling the control's count to the canary's traffic.
 pub(super) fn in_flight(
     context: &Context<'_>,
     interval: &Interval,
@@ -40,21 +40,20 @@ pub(super) fn in_flight(
         .as_ref()
         .map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
 
-    // The control's open calls are scaled by the ratio of the shares. A sticky user can give the
-    // canary more calls than its share, so the ratio of the actual calls is used if it is higher.
+    // Scale by the ratio of the weights, or by the observed traffic ratio if that is higher, since
+    // a sticky user can push the canary above its share.
     let share = context.step.fraction();
     let requests = context.requests.map(|requests| requests as f64);
     let scale = (share / (1.0 - share)).max(requests.canary / requests.control.max(1.0));
-    // Callers sample their open calls, so a count of 0 may have missed one.
+    // Add 1 because in-flight counts are sampled, so a reported 0 may have missed a request.
     open.control = (open.control + 1.0) * scale + context.preexisting_streams;
 
-    // A slower canary has proportionally more calls in flight. So this threshold must allow at
-    // least the ratio that the plan allows for the latency.
+    // In-flight requests grow in proportion to latency, so allow at least the plan's latency ratio.
     let slower = settings_for(&context.rollout.plan, LATENCY).threshold.ratio;
     let threshold = settings.threshold.at_least(Threshold::new(slower, 0.0));
     Ok(vec![MeanSample {
         rule: Rule::new(
-            "open calls",
+            "in-flight requests",
             Quantity::InFlight,
             MetricUnit::Count,
             threshold,
@@ -63,7 +62,7 @@ pub(super) fn in_flight(
     }])
 }
 
-/// The bytes of each method's responses with the status OK.
+/// Samples the size of each method's OK responses.
 pub(super) fn size(
     context: &Context<'_>,
     interval: &Interval,
@@ -82,8 +81,8 @@ pub(super) fn size(
         .map(|(name, _)| name)
         .filter(|method| !settings.ignores(method))
         .collect();
-    // The row "other" sums up the methods that the table has no room for. Samples still name those
-    // methods, so any newly compressed method may be in that row.
+    // Samples name even the methods that the table merges into "other", so any newly compressed
+    // method could be part of that row.
     let is_compressed = |method: &str| {
         let mut compressed = interval.newly_compressed.iter();
         compressed.any(|name| name == method || method == OTHER)
@@ -107,7 +106,7 @@ pub(super) fn size(
     Ok(observed.collect())
 }
 
-/// The bytes of the responses with the status OK.
+/// Tallies the size of OK responses, in bytes.
 fn response_bytes(rows: &[Row]) -> Breakdown {
     let mut bytes = Breakdown::default();
     for row in rows.iter().filter(|row| row.status == Status::OK) {

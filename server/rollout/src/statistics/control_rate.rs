@@ -1,4 +1,4 @@
-//! The recent rate of faults of a control.
+//! Estimates the control's normal fault rate, discounting outages.
 
 use prost::Message;
 use trimtab_load::rate::significantly_exceeds;
@@ -6,20 +6,20 @@ use trimtab_load::rate::significantly_exceeds;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, MINUTE};
 
-/// Old calls decay only while the rate is based on more than this many calls. So the rate of a
-/// quiet service does not rest on its last few calls.
+/// Sample size above which old requests start to decay. This keeps a low-traffic service's rate
+/// from depending on its last few requests.
 const REQUESTS_MIN: f64 = 1_000.0;
 
-/// An interval may exceed the rate of an outage by this many faults and keep its full weight.
+/// Number of faults by which an interval may exceed the outage rate before it's down-weighted.
 const FAULT_ALLOWANCE: f64 = 3.0;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ControlRate {
-    /// The control's faults and calls. Older intervals have less weight.
+    /// Exponentially weighted fault tally.
     #[prost(message, required, tag = "1")]
     recent: Tally,
-    /// The sum of the latest intervals, if their rate is so low that `recent` looks like an outage
-    /// in comparison. Otherwise the sum is empty.
+    /// Tally of the latest run of intervals that were healthy enough to make `recent` look like an
+    /// outage. Empty if there is no such run.
     #[prost(message, required, tag = "2")]
     recovered: Tally,
     /// The number of intervals in `recovered`.
@@ -28,13 +28,14 @@ pub(super) struct ControlRate {
 }
 
 impl ControlRate {
-    /// `None` before the first call.
+    /// Returns the normal fault rate, or `None` before the first request.
     pub(super) fn baseline(&self) -> Option<f64> {
         self.recent.mean()
     }
 
-    /// Adds an interval, and returns its weight. The weight is below 1 in an outage, which must not
-    /// become the usual rate.
+    /// Records an interval and returns its weight.
+    ///
+    /// The weight is below 1 during an outage, to limit the effect on the normal rate.
     pub(super) fn add(&mut self, interval: Tally) -> f64 {
         let faults_max = interval.requests * outage_rate(self.recent) + FAULT_ALLOWANCE;
         let weight = (faults_max / interval.total).min(1.0);
@@ -48,8 +49,9 @@ impl ControlRate {
         weight
     }
 
-    /// Drops the faults of a long outage, a minute after its end, because they would hide a bad
-    /// canary. Call it after [`Self::add`], with the same interval.
+    /// Forgets a long outage one minute after it ends, so that its faults can't mask a bad canary.
+    ///
+    /// Call after [`Self::add`] with the same interval.
     pub(super) fn discard_outage(&mut self, interval: Tally) {
         let recovered = std::mem::take(&mut self.recovered) + interval;
         let intervals = std::mem::take(&mut self.recovered_intervals) + 1;
@@ -66,9 +68,10 @@ impl ControlRate {
         }
     }
 
-    /// The rate with which the canary is compared in this interval. That is the usual rate, unless
-    /// the control has more faults in the interval than chance explains (about two standard
-    /// deviations). Such an outage also hits the canary, so the interval's own rate is used then.
+    /// Returns the rate to compare the canary against for this interval.
+    ///
+    /// This is the normal rate, unless the control exceeds it by about two standard deviations. An
+    /// outage like that affects the canary too, so the interval's own rate is used instead.
     pub(super) fn during(&self, interval: Tally) -> Option<f64> {
         let expected = self.baseline()? * interval.requests;
         if interval.total > expected + 2.0 * (expected + 1.0).sqrt() {
@@ -79,7 +82,7 @@ impl ControlRate {
     }
 }
 
-/// The rate above which a service with these usual calls has an outage.
+/// Returns the fault rate that counts as an outage relative to `baseline`.
 fn outage_rate(baseline: Tally) -> f64 {
     2.0 * baseline.mean().unwrap_or(0.0) + 0.01
 }

@@ -1,8 +1,8 @@
-//! Finds the instances of a release that have far more faults than its other instances.
+//! Detects instances with far higher fault rates than their peers in the same release.
 //!
-//! For a proof, an instance is compared with the others only in intervals in which both had calls,
-//! and each such interval has the same weight for both. So an instance that callers ejected during
-//! an outage does not make the remaining ones look faulty.
+//! Outliers are confirmed using only the intervals in which both the instance and its peers had
+//! traffic, weighted equally for both. This way, ejecting an instance during an outage doesn't make
+//! the remaining ones look faulty.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +14,20 @@ use trimtab_registry::name::InstanceId;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, instance_segment};
 use crate::step::{LONG_WINDOW, MINUTE, SETTLING};
 
-/// An instance needs at least this many faults to stand out. A few more faults can be enough for a
-/// rollback.
+/// Minimum fault count for a candidate outlier. It's low because just a few more faults can trigger
+/// a rollback.
 const FAULTS_MIN: f64 = 4.0;
 
-/// An outlier is only excluded while the other instances serve this fraction of its own traffic.
+/// An outlier is only excluded while its peers serve at least this fraction of what it serves.
 const OTHERS_TRAFFIC_MIN: f64 = 0.25;
 
-/// The ready instances with recent faults. A window moves only when its instance has calls, because
-/// an instance without calls has not shown that it is healthy again.
+/// A sliding window for each ready instance with recent faults.
+///
+/// Windows only advance while their instance has traffic, since being idle doesn't show recovery.
 #[derive(Debug, Default)]
 pub(crate) struct Outliers(BTreeMap<InstanceId, Window<PeerComparison>>);
 
-/// The faults of one instance, and those of the others at the same time.
+/// Fault tallies for an instance and its peers over the same period.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PeerComparison {
     pub(crate) own: Tally,
@@ -34,8 +35,10 @@ pub(crate) struct PeerComparison {
 }
 
 impl Outliers {
-    /// Adds an interval. Callers may not name the instances of successful calls. `unattributed` is the
-    /// number of such calls, which are divided evenly among the `ready` instances.
+    /// Records an interval.
+    ///
+    /// `unattributed` counts successful requests reported without an instance, which are spread
+    /// evenly across the `ready` instances.
     pub(crate) fn add(&mut self, faults: &Breakdown, unattributed: f64, ready: &[&Instance]) {
         let mut earlier_windows = std::mem::take(&mut self.0);
         for id in ready.iter().map(|instance| instance.id()) {
@@ -43,7 +46,7 @@ impl Outliers {
             let own =
                 named.unwrap_or_default() + Tally::new(0.0, unattributed / ready.len() as f64);
 
-            // An instance gets a window with its first fault, if there is room for one.
+            // Start tracking an instance on its first fault, if there is room.
             let mut window = match earlier_windows.remove(id) {
                 Some(window) => window,
                 None if own.total > 0.0 && self.0.len() < SEGMENTS_MAX => Window::new(LONG_WINDOW),
@@ -54,15 +57,18 @@ impl Outliers {
                 let others = faults.all - own;
                 window.push(PeerComparison { own, others });
             }
-            // An instance is forgotten when its last fault has left the window.
+            // Stop tracking an instance once its last fault leaves the window.
             if window.iter().any(|interval| interval.own.total > 0.0) {
                 self.0.insert(id.clone(), window);
             }
         }
     }
 
-    /// The instances with far more faults than the others in their last minute. That may be chance.
-    /// An instance that has had all calls for some minutes is the release, and does not stand out.
+    /// Returns instances with far more faults than their peers in the last minute, significant or
+    /// not.
+    ///
+    /// An instance that has served all traffic for several minutes represents the whole release, so
+    /// it's never a candidate.
     pub(crate) fn candidates(&self) -> impl Iterator<Item = &InstanceId> {
         self.0.iter().filter_map(|(id, window)| {
             let PeerComparison { own, others } = sum(window.last(MINUTE).copied());
@@ -75,11 +81,11 @@ impl Outliers {
         })
     }
 
-    /// The instances that stand out, and whose faults in the last minutes are too many for chance.
+    /// Returns the candidates whose difference from their peers is statistically significant.
     pub(crate) fn confirmed(&self) -> impl Iterator<Item = (&InstanceId, PeerComparison)> {
         self.candidates().filter_map(|id| {
-            // Both tallies of an interval are scaled to the same number of calls, so that the
-            // interval has the same weight for the instance and for the others.
+            // Scale both tallies to the same request count, so that each interval weighs the same
+            // for the instance and its peers.
             let matched = self
                 .0
                 .get(id)?
@@ -97,8 +103,9 @@ impl Outliers {
         })
     }
 
-    /// The calls and faults of the worst proven outlier in one interval. A second outlier is not
-    /// left out, because it points to the release.
+    /// Returns the worst confirmed outlier's portion of `faults`.
+    ///
+    /// Only one instance is excluded, because multiple outliers suggest a bad release.
     pub(crate) fn outlier_tally(&self, faults: &Breakdown) -> Tally {
         let segments = self
             .confirmed()
@@ -108,7 +115,8 @@ impl Outliers {
         worst.copied().unwrap_or_default()
     }
 
-    /// Whether the other instances carry enough traffic to evaluate. Callers may have ejected them.
+    /// Returns whether an instance's peers, which may have been ejected, carry enough traffic to
+    /// evaluate.
     fn others_have_traffic(&self, id: &InstanceId) -> bool {
         self.0.get(id).is_some_and(|window| {
             let PeerComparison { own, others } = sum(window.last(MINUTE / 4).copied());

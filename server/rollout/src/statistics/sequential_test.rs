@@ -1,17 +1,17 @@
-//! A sequential test of whether a canary has more faults than its control.
+//! A sequential test for whether the canary has a higher fault rate than the control.
 //!
-//! It has two e-processes (testing by betting; Waudby-Smith and Ramdas, 2020). The wealth of each
-//! does not grow on average while the canary is within its threshold. By Ville's inequality, it
-//! then reaches 100 times its capital with a probability of at most 1 %, however often it is looked
-//! at. The evidence is the smaller of the two:
+//! The test runs two e-processes (testing by betting; Waudby-Smith and Ramdas, 2020). While the
+//! canary is within the threshold, neither one's wealth grows in expectation. By Ville's
+//! inequality, the probability of ever reaching 100 times the initial capital is then at most 1%,
+//! no matter how often the result is checked. The evidence is the smaller of the two:
 //!
-//! - The count test compares the canary's faults with the number that the control's recent rate
-//!   tolerates. Its payoff is linear, so bursts within an interval do not mislead it.
-//! - The conditional test asks whether the canary has too large a part of this interval's faults.
-//!   It needs no rate, so an outage of both releases does not mislead it.
+//! - The *count test* compares the canary's faults with the number allowed by the control's recent
+//!   rate. Its payoff is linear, which makes it robust to bursts within an interval.
+//! - The *conditional test* checks the canary's share of each interval's faults. It needs no rate
+//!   estimate, which makes it robust to outages that affect both releases.
 //!
-//! One instance or one user is not the release. So the test also runs without each part that has
-//! had a fault, and each of these tests must have some evidence too.
+//! To keep a single instance or user from failing a release, the test is repeated without each
+//! segment that has had a fault. Each of these leave-one-out tests must show some evidence too.
 
 use std::collections::BTreeMap;
 
@@ -23,25 +23,24 @@ use crate::statistics::control_rate::ControlRate;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Segment, Tally};
 use crate::step::SETTLING;
 
-/// The bets of the count test. They are best for 2, 5 and 17 times the tolerated faults.
+/// Bet sizes for the count test, optimal for 2, 5 and 17 times the tolerated fault count.
 const BETS: [f64; 3] = [1.0, 4.0, 16.0];
 
-/// The alternatives of the conditional test, as multiples of the threshold's ratio.
+/// Alternative hypotheses for the conditional test, as multiples of the threshold ratio.
 const ALTERNATIVES: [f64; 3] = [2.0, 16.0 / 3.0, 50.0 / 3.0];
 
-/// The largest factor by which one interval can multiply the wealth. The limit keeps one burst of
-/// faults from deciding.
+/// Maximum growth in wealth per interval, so that a single burst of faults can't decide the test.
 const FACTOR_MAX: f64 = 5.0;
 
-/// The largest wealth of a bet. The limit keeps the wealth finite, so that it can fall again.
+/// Cap on a bet's wealth, which keeps it finite and able to decrease again.
 const WEALTH_MAX: f64 = 1e12;
 
-/// Without one part, a twentieth of the evidence is enough. The whole canary has already excluded
-/// chance, and this only has to show that the part is not the sole cause.
+/// Factor by which leave-one-out tests need less evidence. The overall test establishes
+/// significance, so they only have to show that one segment isn't the sole cause.
 const REST_FACTOR: f64 = 20.0;
 
-/// The capital that each step and each interval add, so that a late fault is found. Five steps and
-/// an hour add up to 1.
+/// Capital added per step and per interval, so that late regressions can still be detected. Five
+/// steps plus one hour add up to 1.
 const STEP_CAPITAL: f64 = 0.1;
 const INTERVAL_CAPITAL: f64 = 1.0 / 1_440.0;
 
@@ -49,40 +48,40 @@ const INTERVAL_CAPITAL: f64 = 1.0 / 1_440.0;
 pub(crate) struct SequentialTest {
     #[prost(message, required, tag = "1")]
     control: ControlRate,
-    /// The test of all calls of the canary.
+    /// The test over all canary traffic.
     #[prost(message, required, tag = "2")]
     overall: Wealth,
-    /// For each part that has had a fault, the test of the canary's calls without that part.
+    /// A leave-one-out test for each segment that has had a fault.
     #[prost(btree_map = "uint64, message", tag = "3")]
     without: BTreeMap<Segment, Wealth>,
 }
 
-/// The wealth of each bet of both e-processes.
+/// Per-bet wealth for both e-processes.
 #[derive(Clone, PartialEq, Message)]
 struct Wealth {
     #[prost(double, repeated, tag = "1")]
     by_count: Vec<f64>,
     #[prost(double, repeated, tag = "2")]
     conditional: Vec<f64>,
-    /// The number of intervals in a row in which the part that is left out had all calls of the
-    /// canary, so that this test had nothing to bet on.
+    /// Consecutive intervals in which the excluded segment had all the canary's traffic, leaving
+    /// nothing to bet on.
     #[prost(uint32, tag = "3")]
     idle: u32,
 }
 
-/// What the control's calls of one interval mean for the canary.
+/// The fault rate allowed for the canary in one interval, derived from the control.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tolerance {
-    /// The control's recent rate of faults.
+    /// The control's recent fault rate.
     pub(crate) baseline: f64,
-    /// The highest rate of the canary that is within the threshold in this interval.
+    /// The highest canary rate that is within the threshold.
     pub(crate) rate: f64,
-    /// Below 1 during an outage of the control.
+    /// The interval's weight, which is below 1 during a control outage.
     pub(crate) weight: f64,
 }
 
 impl SequentialTest {
-    /// Adds the capital of a step. The evidence is kept.
+    /// Adds a new step's capital, keeping the existing evidence.
     pub(crate) fn start_step(&mut self) {
         for wealth in self.without.values_mut().chain([&mut self.overall]) {
             for bets in [&mut wealth.by_count, &mut wealth.conditional] {
@@ -94,11 +93,11 @@ impl SequentialTest {
         }
     }
 
-    /// Adds an interval. Returns `None` until the control has had a call.
+    /// Records an interval. Returns `None` until the control has received traffic.
     ///
-    /// `requests` are all calls to each release, also those of other methods. They give each release's
-    /// expected part of the faults, even if only one release had a call of a rare method. If they
-    /// are 0, the interval is no evidence.
+    /// `requests` is each release's traffic across all methods. It sets the expected split of
+    /// faults, even when only one release served a rare method. Pass zeros to collect no evidence
+    /// from the interval.
     pub(crate) fn add(
         &mut self,
         threshold: Threshold,
@@ -117,15 +116,14 @@ impl SequentialTest {
 
         Some(Tolerance {
             baseline: self.control.baseline()?,
-            // If the control fails most calls, the threshold can exceed 100%, and even a canary
-            // that fails all calls would be within it. So the tolerated rate is at most halfway
-            // between the control's rate and 100%.
+            // If the control fails most requests, the threshold can exceed 100% and any canary
+            // would pass. Cap it halfway between the control's rate and 100%.
             rate: rate.min(control_rate.midpoint(1.0)),
             weight,
         })
     }
 
-    /// Bets on one interval: with all calls of the canary, and without each of its parts.
+    /// Updates the overall test and every leave-one-out test for one interval.
     fn bet(
         &mut self,
         ratio: f64,
@@ -134,8 +132,8 @@ impl SequentialTest {
         control: Tally,
         requests: Sides<f64>,
     ) {
-        // A part gets a test with its first fault. That test starts with the wealth of the whole
-        // canary, because the part has contributed no fault to that wealth.
+        // Create a segment's test on its first fault. It can start from the overall wealth, to
+        // which the segment hasn't contributed any faults yet.
         for (segment, _) in canary
             .segments
             .iter()
@@ -162,7 +160,7 @@ impl SequentialTest {
             if rest.requests > 0.0 {
                 wealth.idle = 0;
             } else if canary.all.requests > 0.0 {
-                // The part had all calls of the canary, so nothing is left to bet on.
+                // This segment had all the canary's traffic, so there is nothing to bet on.
                 wealth.idle = wealth.idle.saturating_add(1);
                 continue;
             }
@@ -172,8 +170,10 @@ impl SequentialTest {
         self.keep_worst(SEGMENTS_MAX);
     }
 
-    /// An e-value: the evidence that the canary is beyond the threshold, even without its worst
-    /// part. A part that has had all calls for some minutes is the release, and is not left out.
+    /// Returns the e-value for the canary exceeding the threshold, even without its worst segment.
+    ///
+    /// A segment that has had all traffic for several minutes represents the whole release, so it
+    /// isn't excluded.
     pub(crate) fn evidence(&self) -> f64 {
         let rests = self.without.values().filter(|rest| rest.idle <= SETTLING);
         rests
@@ -181,11 +181,11 @@ impl SequentialTest {
             .fold(self.overall.evidence(), f64::min)
     }
 
-    /// Forgets all parts but those that explain most of the evidence.
+    /// Keeps only the `count` segments that contribute the most evidence.
     pub(crate) fn keep_worst(&mut self, count: usize) {
         if self.without.len() > count {
             let mut ranked: Vec<_> = std::mem::take(&mut self.without).into_iter().collect();
-            // The less evidence is left without a part, the more that part explains.
+            // The less evidence remains without a segment, the more that segment contributes.
             ranked.sort_by(|(_, a), (_, b)| a.evidence().total_cmp(&b.evidence()));
             self.without.extend(ranked.into_iter().take(count));
         }
@@ -193,11 +193,12 @@ impl SequentialTest {
 }
 
 impl Wealth {
-    /// Multiplies the wealth of each bet by its payoff in one interval. `tolerated` is the number
-    /// of faults that the canary may have in the interval.
+    /// Multiplies each bet's wealth by its payoff for an interval that allows `tolerated` canary
+    /// faults.
     fn bet(&mut self, tolerated: f64, ratio: f64, Sides { canary, control }: Sides<Tally>) {
         let by_count = BETS.map(|bet| (1.0 + bet * canary.total) / (1.0 + bet * tolerated));
-        // The likelihood of each alternative against `ratio`, given the faults of both releases.
+        // Compute each alternative's likelihood relative to `ratio`, conditional on the total fault
+        // count.
         let conditional = ALTERNATIVES.map(|times| {
             let expected = |ratio| ratio * canary.requests + control.requests;
             let scale = expected(ratio) / expected(times * ratio);

@@ -1,18 +1,16 @@
-//! The sign test (Arbuthnot, 1710): whether the canary is worse in too many intervals for chance.
+//! The sign test (Arbuthnot, 1710), which checks whether the canary is worse in significantly more
+//! than half of the intervals.
 //!
-//! Each interval counts once, so one pause or one slow call cannot decide.
+//! Every interval counts equally, so a single stall or slow request can't decide the result.
 
 use crate::sides::Sides;
 
-/// Returns the probability that chance alone makes the canary look at least this bad (the one-sided
-/// p-value). `intervals` has the values of both releases in each interval, and a higher value is
-/// worse. Intervals with equal values are left out.
+/// Returns the one-sided p-value for the canary having higher values than the control.
 ///
-/// If the releases are equal, each interval is a toss of a fair coin. So the result is the binomial
-/// sum: the probability of at most `better` heads in `unequal` tosses.
+/// Ties are ignored. For identical releases, each remaining interval is a fair coin toss, so the
+/// result is the binomial probability of at most `better` heads in `unequal` tosses.
 ///
-/// Pass at most 1,000 intervals. The first term of the sum is 0.5 to the power of their number,
-/// which underflows an `f64` a little beyond that.
+/// Pass at most 1,000 intervals. The first term is 0.5^n, which underflows `f64` soon after that.
 pub(crate) fn p_value(intervals: &[Sides<f64>]) -> f64 {
     let mut better = 0;
     let mut unequal = 0;
@@ -21,8 +19,8 @@ pub(crate) fn p_value(intervals: &[Sides<f64>]) -> f64 {
         unequal += i32::from(canary != control);
     }
 
-    // `term` is the probability that the canary is better in exactly `count` intervals. Each term
-    // follows from the one before, so no factorial is needed.
+    // `term` is the probability that the canary is better in exactly `count` intervals. Deriving
+    // each term from the previous one avoids factorials.
     let mut term = 0.5_f64.powi(unequal);
     let mut sum = 0.0;
     for count in 0..=better {
@@ -37,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn critical_values_are_those_of_the_binomial_distribution() {
+    fn critical_values_match_the_binomial_distribution() {
         for (all, critical) in [(10, 10), (20, 18), (60, 43)] {
             let is_worse = |worse| {
                 let intervals = (0..all).map(|at| Sides::new(f64::from(at < worse), 0.5));

@@ -1,4 +1,4 @@
-//! Sums over some calls, and the parts of them that one instance or one set of users has.
+//! Totals over requests, optionally broken down by instance and by sticky users' bucket set.
 
 use std::collections::BTreeMap;
 use std::iter::Sum;
@@ -9,13 +9,13 @@ use trimtab_load::rate::Rate;
 use trimtab_proto::requests::BUCKET_SETS;
 use trimtab_registry::name::InstanceId;
 
-/// Instances can come and go, so the number of parts that are kept is bounded.
+/// Maximum number of tracked segments, which bounds memory as instances come and go.
 pub(crate) const SEGMENTS_MAX: usize = 128;
 
-/// A difference of calls below this is only a rounding error, and counts as no calls.
+/// Request counts below this are rounding errors, and are treated as 0.
 const REQUESTS_EPSILON: f64 = 1e-6;
 
-/// A total, such as faults or milliseconds, and the calls that it is from.
+/// A total, such as faults or milliseconds, and the number of requests it covers.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Tally {
     #[prost(double, tag = "1")]
@@ -24,12 +24,13 @@ pub struct Tally {
     pub requests: f64,
 }
 
-/// Names one instance, or one set of sticky users. A set has its own number, and an instance has a
-/// hash of its id.
+/// Identifies a subset of traffic: a bucket set by its number, or an instance by a hash of its ID.
 pub(crate) type Segment = u64;
 
-/// A tally with its parts. One call can count in two parts, its instance and its set of users, so
-/// the parts need not add up to `all`.
+/// A tally broken down by segment.
+///
+/// A request can count toward both an instance and a bucket set, so segments needn't add up to
+/// `all`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Breakdown {
     #[prost(message, required, tag = "1")]
@@ -38,8 +39,7 @@ pub(crate) struct Breakdown {
     pub(crate) segments: BTreeMap<Segment, Tally>,
 }
 
-/// The part of an instance. The numbers below `BUCKET_SETS` name the sets of users, so a hash in
-/// that range is raised above them.
+/// Returns an instance's segment. Values below `BUCKET_SETS` are reserved for bucket sets.
 pub(crate) fn instance_segment(id: &InstanceId) -> Segment {
     trimtab_proto::checksum(id.as_str().as_bytes()).max(BUCKET_SETS.into())
 }
@@ -55,23 +55,24 @@ impl Tally {
         Tally { total, requests }
     }
 
-    /// The total divided by the calls. `None` without calls.
+    /// Returns the mean per request, or `None` if there were no requests.
     pub(crate) fn mean(self) -> Option<f64> {
         (self.requests > 0.0).then(|| self.total / self.requests)
     }
 
-    /// The same mean over another number of calls.
+    /// Returns a tally with the same mean and the given request count.
     pub(crate) fn scaled_to(self, requests: f64) -> Tally {
         Tally::new(self.mean().unwrap_or(0.0) * requests, requests)
     }
 
-    /// An upper confidence bound of a rate of faults, at about 95%. Without a fault, it is the rule
-    /// of three (Hanley and Lippman-Hand, 1983).
+    /// Returns an approximate 95% upper confidence bound on the fault rate.
+    ///
+    /// With no faults, this reduces to the rule of three (Hanley and Lippman-Hand, 1983).
     pub(crate) fn upper_bound(self) -> f64 {
         (self.total + 3.0 + 2.0 * self.total.sqrt()) / self.requests
     }
 
-    /// Rounds a tally of faults.
+    /// Rounds a fault tally to whole counts.
     pub(crate) fn to_rate(self) -> Rate {
         Rate {
             requests: self.requests.round() as u64,
@@ -100,11 +101,10 @@ impl AddAssign for Tally {
     }
 }
 
-/// Returns what is left of a tally without one of its parts.
+/// Saturating subtraction.
 ///
-/// Callers report a whole and its parts separately, so a part can have more calls than its whole.
-/// The result is then an empty tally, not a negative one. The result is also empty if only a
-/// rounding error is left of the calls, because a mean over them would be arbitrary.
+/// Totals and segments are reported separately, so a segment can exceed its total. The result is
+/// then empty. It's also empty if only a rounding error remains, whose mean would be meaningless.
 impl Sub for Tally {
     type Output = Tally;
 
@@ -135,8 +135,7 @@ impl Sum for Tally {
 // === impl Breakdown ===
 
 impl Breakdown {
-    /// Adds calls to the whole, and also to the part of their `set` of sticky users if they have
-    /// one.
+    /// Adds `tally` to the total, and to its bucket set's segment if it has one.
     pub(crate) fn count(&mut self, set: Option<u8>, tally: Tally) {
         self.all += tally;
         if let Some(set) = set {
@@ -144,7 +143,7 @@ impl Breakdown {
         }
     }
 
-    /// Adds other calls, each with this weight.
+    /// Adds `other`, scaled by `weight`.
     pub(crate) fn merge(&mut self, other: &Breakdown, weight: f64) {
         self.all += other.all * weight;
         for (segment, tally) in &other.segments {
@@ -157,9 +156,9 @@ impl Breakdown {
         self.all - self.segments.get(&segment).copied().unwrap_or_default()
     }
 
-    /// The worst part: the one without which the mean is lowest. `None` if leaving out no part
-    /// lowers the mean. A part that has all calls is never the worst, because no mean is left
-    /// without it.
+    /// Returns the segment whose removal lowers the mean the most, or `None` if none lowers it.
+    ///
+    /// A segment that contains all requests is never returned.
     pub(crate) fn worst(&self) -> Option<Segment> {
         let (segment, mean_of_rest) = self
             .segments
@@ -169,9 +168,9 @@ impl Breakdown {
         (Some(mean_of_rest) < self.all.mean()).then_some(segment)
     }
 
-    /// The worst part, if its rate of faults is clearly above the rate of the other calls. Even
-    /// among equal parts, one is the worst by chance, so being the worst does not make a part an
-    /// outlier.
+    /// Returns the worst segment if its fault rate is significantly above the rest.
+    ///
+    /// Being the worst isn't enough, since even among identical segments one has to come last.
     pub(crate) fn outlier(&self) -> Option<Segment> {
         let worst = self.worst()?;
         let rest = self.without(worst);
@@ -191,7 +190,7 @@ impl Breakdown {
             .map_or(self.all, |segment| self.without(segment))
     }
 
-    /// Forgets all parts but the `count` with the highest totals.
+    /// Keeps only the `count` segments with the highest totals.
     pub(crate) fn keep_largest_totals(&mut self, count: usize) {
         if self.segments.len() > count {
             let mut ranked: Vec<_> = std::mem::take(&mut self.segments).into_iter().collect();

@@ -1,4 +1,7 @@
-//! What the bake must prove about failures. In the other steps, a lack of evidence is enough.
+//! Error rate requirements for the bake.
+//!
+//! Other steps pass unless there is evidence of a regression, but the bake must show that the error
+//! rate is low.
 
 use prost::Message;
 use trimtab_load::rate::Fault;
@@ -11,29 +14,29 @@ use crate::signals::count::Totals;
 use crate::statistics::sequential_test::Tolerance;
 use crate::statistics::tally::Breakdown;
 
-/// The proof allows the canary the control's rate plus a margin. The margin is half of the
-/// control's rate, within these bounds. A smaller margin would take too many calls to prove.
+/// Bounds on how far the canary's error rate may exceed the control's. Within them, the margin is
+/// half the control's rate. A tighter margin would take too many requests to verify.
 const MARGIN_MIN: f64 = 0.005;
 const MARGIN_MAX: f64 = 0.02;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Bake {
-    /// The canary's failures in this step. Intervals of an outage weigh less.
+    /// The canary's errors in this step, with outage intervals down-weighted.
     #[prost(message, required, tag = "1")]
     pub(super) failures: Breakdown,
-    /// The failures that the proof allows in the same calls.
+    /// Number of errors allowed for the same requests.
     #[prost(double, tag = "2")]
     allowed: f64,
 }
 
-/// Keeps a bake waiting while the canary's overall rate is beyond its threshold, or most of its
+/// Keeps a bake waiting while the canary's overall rate exceeds the threshold, or most of its
 /// requests fail. Unlike a rollback, waiting doesn't require statistical significance.
 ///
-/// A canary that's significantly worse than its control has to prove that it's within the
-/// threshold. Otherwise one that's just beyond it would pass as soon as noise carried it below.
+/// A canary that's significantly worse than the control must prove that it's within the threshold,
+/// so that a borderline release can't pass on a random dip.
 ///
-/// Differences below [`MARGIN_MIN`] are tolerated. Waiting for those too held 4% of identical
-/// releases at 10 requests per second.
+/// Differences below [`MARGIN_MIN`] are tolerated. Without that tolerance, 4% of identical releases
+/// were held at 10 requests per second.
 pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
     let canary = step.canary.without_outlier();
     let control = step.control;
@@ -79,7 +82,7 @@ impl Bake {
             return;
         };
 
-        // A plan may tolerate more than the default. The proof then allows as much more.
+        // If the plan's threshold is looser than the default, widen the margin by the same amount.
         let extra_margin = threshold.above(baseline) - (1.5 * baseline).max(baseline + MARGIN_MIN);
         let margin = (baseline / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + extra_margin.max(0.0);
 
@@ -87,27 +90,26 @@ impl Bake {
         self.allowed += (baseline + margin) * canary.all.requests * weight;
     }
 
-    /// The answer while the proof is not complete. It is complete when an upper confidence bound of
-    /// the canary's failure rate is within the allowed rate.
+    /// Blocks the bake until the upper confidence bound on the canary's error rate is within the
+    /// allowed rate.
     pub(super) fn insufficient_evidence(&self, step: &Totals) -> Option<Assessment> {
         let all = self.failures.all;
         let rest = self.failures.without_outlier();
 
-        // Most calls must succeed, however many the control fails.
+        // Most requests must succeed, no matter how badly the control is doing.
         let allowed = (self.allowed / all.requests).min(0.5);
         if rest.upper_bound() <= allowed {
             return None;
         }
 
-        // Without any call, `allowed` is 0.5, which says nothing. The smallest margin is assumed
-        // then.
+        // With no requests, `allowed` is a meaningless 0.5, so assume the smallest margin.
         let margin = if all.requests > 0.0 {
             allowed
         } else {
             MARGIN_MIN
         };
         let requests = step.canary.all.requests;
-        // By the rule of three, this many calls are needed even if none of them fails.
+        // By the rule of three, this many requests are needed even if none fail.
         let needed = 3.0 / margin.max(MARGIN_MIN);
         let rates =
             Sides::new(step.canary.all, step.control).map(|side| side.mean().unwrap_or(0.0));

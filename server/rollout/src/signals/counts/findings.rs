@@ -1,4 +1,4 @@
-//! Picks the numbers that explain a verdict about errors.
+//! Builds the findings that explain an `error-rate` or `success-rate` verdict.
 
 use trimtab_load::rate::significantly_exceeds;
 use trimtab_proto::requests::method;
@@ -9,8 +9,8 @@ use crate::finding::{Errors, Finding, Rates};
 use crate::statistics::outliers::PeerComparison;
 
 impl Counts {
-    /// The method that has most of the faults beyond the threshold, although it has less than half
-    /// of the calls.
+    /// Returns the method, if any, that causes most of the excess faults with under half the
+    /// traffic.
     pub(super) fn main_method(&self) -> Option<&str> {
         let State { all, methods, .. } = &self.state;
         let mut named = methods.iter().filter(|(name, _)| *name != method::OTHER);
@@ -22,7 +22,7 @@ impl Counts {
         Some(name)
     }
 
-    /// Leads with the numbers that decided: those of one method, or those of all calls.
+    /// Builds an assessment that leads with the rates for `method`, or the overall rates if `None`.
     pub(super) fn report(
         &self,
         classification: Classification,
@@ -75,15 +75,16 @@ impl Counts {
         }
     }
 
-    /// The step's most common error statuses. Counts are omitted, because the verdict may cover
-    /// only some of the step's requests.
+    /// Returns the step's most common error statuses.
+    ///
+    /// Counts are omitted because the verdict may cover only part of the step.
     fn most_frequent(&self) -> Option<Finding> {
         let statuses = self.statuses.statuses(|_| true).into_iter().take(2);
         let most: Vec<_> = statuses.map(|entry| (entry.status, entry.method)).collect();
         (!most.is_empty()).then(|| Errors::MostFrequent(most).into())
     }
 
-    /// Names a proven outlier of the canary. A drain helps only if the other instances are healthy.
+    /// Reports a canary instance that is a confirmed outlier.
     pub(super) fn faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
         let (id, PeerComparison { own, others }) = self.outliers.canary.confirmed().next()?;
         let instance = context
@@ -102,8 +103,8 @@ impl Counts {
         let mut assessment = Assessment::new(Classification::Suspected, finding);
 
         let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.requests;
-        // A drain is advised only if the other instances have had enough calls and look healthy.
-        // Their first failures may have been left out as cold starts, so two are added.
+        // Only suggest a drain if the other instances have enough traffic and look healthy. Add two
+        // errors to allow for any that were excluded as cold-start errors.
         if others.requests >= 30.0 && !significantly_exceeds(others.total + 2.0, tolerated) {
             assessment.add(Finding::SuggestDrain(id.clone()));
         }

@@ -1,15 +1,17 @@
-//! The bake of a quiet service. A proof of few failures would take hours there. So the bake passes
-//! on the evidence that it can get, and the verdict says how little that is.
+//! Relaxed bake requirements for low-traffic services.
+//!
+//! Proving a low error rate could take hours, so the bake passes on a small sample and the verdict
+//! states the remaining uncertainty.
 
 use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::NoData;
 use crate::signals::count::Totals;
 
-/// A step is quiet if the canary cannot expect so many calls in its time, and has not had them yet.
+/// A step counts as low-traffic if both its expected and actual canary requests are below this.
 pub(crate) const FULL_ANALYSIS_REQUESTS: f64 = 2_000.0;
 
-/// The calls that the canary needs. A release that fails 30% of its calls passes that many without
-/// a failure only once in 40,000 times.
+/// Minimum number of canary requests. A release with a 30% error rate has only about a 1 in 40,000
+/// chance of serving this many without an error.
 pub(crate) const REQUESTS_MIN: f64 = 30.0;
 
 pub(super) fn is_low_traffic(context: &Context<'_>) -> bool {
@@ -18,7 +20,7 @@ pub(super) fn is_low_traffic(context: &Context<'_>) -> bool {
     expected.max(context.requests.canary as f64) < FULL_ANALYSIS_REQUESTS
 }
 
-/// Returns why a low-traffic bake has too few requests to pass, if it does.
+/// Blocks a low-traffic bake until both releases have received enough requests.
 pub(super) fn missing_requests(context: &Context<'_>, step: &Totals) -> Option<Assessment> {
     let canary = step.canary.without_outlier();
     let control = step.control;
@@ -29,14 +31,14 @@ pub(super) fn missing_requests(context: &Context<'_>, step: &Totals) -> Option<A
     })
 }
 
-/// Why a bake cannot pass with so many `requests` to the canary.
+/// Blocks a bake until the canary has received enough `requests`.
 pub(in crate::signals) fn too_few_requests(
     context: &Context<'_>,
     requests: f64,
 ) -> Option<Assessment> {
-    // A release that fails each call looks like a cold one at first, so the bake needs calls after
-    // the last such failure. The answer is `Inconclusive` and not `TooFewRequests`, so that it also
-    // stops a plan that continues without data.
+    // A completely broken release initially looks like a cold start, so require traffic after the
+    // last excluded error. Use `Inconclusive` because `--if-no-data continue` would skip
+    // `TooFewRequests`.
     let later_requests = context.requests_since_cold_start_failure;
     if context.cold_start_failures > 0 && (later_requests as f64) < REQUESTS_MIN {
         let finding = NoData::TooFewSinceColdStart {

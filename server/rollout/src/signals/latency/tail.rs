@@ -1,4 +1,4 @@
-//! The percentiles of the latency, from the histograms that callers report.
+//! Compares tail latency using the histograms in load reports.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,14 +15,14 @@ use crate::step::LONG_WINDOW;
 
 #[derive(Debug, Default)]
 pub(super) struct Tails {
-    /// Intervals are joined until both releases have had a call.
+    /// Accumulates intervals until both releases have a latency sample.
     pending: Sides<Load>,
-    /// The calls of the last minutes, oldest first, each with the interval in which it ended.
+    /// Recent observations and the intervals in which they completed, oldest first.
     window: VecDeque<(u32, Sides<Load>)>,
 }
 
-/// One percentile of both releases. The canary's rank is lower if some of its slowest calls are
-/// left out.
+/// A latency percentile for both releases. Lowering the canary's rank excludes its slowest
+/// requests.
 struct Percentile<'a> {
     tails: &'a Tails,
     now: u32,
@@ -44,13 +44,12 @@ impl Tails {
         self.window.drain(..excess);
     }
 
-    /// Compares p95 and p99. `means` are for the same mix of methods, and without the worst set of
-    /// sticky users.
+    /// Compares p95 and p99.
     ///
-    /// Histograms know neither methods nor users, so a different mix of methods or one user can
-    /// raise a percentile. The canary's plain mean, compared with `means`, shows how much time they
-    /// have added. That time can push only a limited fraction of the calls beyond the threshold,
-    /// and this fraction is left out.
+    /// Histograms aren't broken down by method or user, so a different request mix or a single user
+    /// can inflate a percentile. `means` supplies mean latencies corrected for both effects, and
+    /// their difference from the raw means shows how much latency the effects added. The comparison
+    /// excludes as many slow requests as that added latency could account for.
     pub(super) fn compare(
         &self,
         context: &Context<'_>,
@@ -96,8 +95,7 @@ impl Tails {
                     rest.caveat = Some(Caveat::RequestMix);
                 }
 
-                // An operator compares the verdict with a dashboard, so it shows the true
-                // percentile.
+                // Report the unadjusted percentile so that it matches the operator's dashboards.
                 rest.metric = overall.metric;
                 Some(rest)
             })
@@ -121,8 +119,8 @@ impl Measurements for Percentile<'_> {
         self.tails.window.len()
     }
 
-    /// One interval has too few calls for a percentile. So its value is the part of the calls that
-    /// are beyond the threshold.
+    /// Returns the fraction of requests above `threshold` in each observation, since a single
+    /// observation is too small for a percentile.
     fn observations(&self, threshold: f64) -> Vec<Sides<f64>> {
         let threshold = Duration::from_micros((threshold * 1e3) as u64);
         let beyond = |load: &Load| {

@@ -1,4 +1,4 @@
-//! Picks the response features that explain a verdict.
+//! Builds the findings that explain a `responses` verdict.
 
 use super::{Feature, Responses, StepTotals, is_field};
 use crate::assessment::{Assessment, Classification};
@@ -52,11 +52,11 @@ impl Responses {
         });
         assessment
             .metrics
-            .push(step.metric(&format!("lack {name}")));
+            .push(step.metric(&format!("missing {name}")));
         assessment
     }
 
-    /// Says what was compared, if nothing was lost.
+    /// Describes what was checked when no feature is missing.
     pub(super) fn report_samples(&self) -> Assessment {
         let StepTotals {
             samples,
@@ -85,7 +85,7 @@ impl Responses {
         assessment
     }
 
-    /// Names an instance of the canary whose responses differ from those of its other instances.
+    /// Reports a canary instance that omits features significantly more often than its peers.
     pub(super) fn faulty_instance(&self) -> Option<Assessment> {
         let (id, PeerComparison { own, others }) = self.outliers.confirmed().next()?;
         let ranked = self.ranked().into_iter();

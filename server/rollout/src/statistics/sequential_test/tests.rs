@@ -1,11 +1,13 @@
-//! Compares the test with an independent implementation. `tests/vectors.json` has its inputs,
-//! evidence and steps for seven simulated rollouts.
+//! Checks the sequential test against an independent implementation.
+//!
+//! `tests/vectors.json` contains the inputs, steps and expected evidence for seven simulated
+//! rollouts.
 
 use serde_json::Value;
 
 use super::*;
 
-/// Each side is a pair of its faults and its calls.
+/// Adds an interval, with each side given as a `[faults, requests]` pair.
 fn add(test: &mut SequentialTest, canary: &Value, control: &Value) {
     let tally = |pair: &Value| {
         let [faults, requests] = [0, 1].map(|index| pair[index].as_f64().unwrap_or(0.0));
